@@ -25,8 +25,8 @@ from keycluster.client.errors import ClientClosed, DeadlineExceeded, WrongEventL
 from keycluster.client.key_client import KeyClient
 from keycluster.client.loop_thread import LoopThread
 from keycluster.client.pagination import blocking_pages
-from keycluster.cluster.dialling import threads
-from keycluster.cluster.dialling.clock import monotonic
+from keycluster.host.dialling import threads
+from keycluster.host.dialling.clock import monotonic
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Final, Self, TypeVar
 from keycluster.client.errors import CredentialsUnavailable, KmsError, NodesUnreachable
 from keycluster.client.redaction import SecretText, hides_locals
 from keycluster.cluster.backoff import Backoff
-from keycluster.cluster.dialling.threads import start_helper
-from keycluster.cluster.text import read_text
+from keycluster.host.dialling.threads import start_helper
+from keycluster.host.text import read_text
 
 if TYPE_CHECKING:
     from keycluster.client.sts import StsOperations

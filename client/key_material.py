@@ -20,9 +20,9 @@ from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.key_formats import CURVES, pkcs8
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT, Family, KeySpec
-from keycluster.cluster.text import read_text
 from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.cluster.wire.operations import ImportKeyMaterialResponse, KeyMetadata
+from keycluster.host.text import read_text
 
 WRAPPING_ALGORITHM: Final = "RSA_AES_KEY_WRAP_SHA_256"  # Supports material of any length.
 AES_KEY_BYTES: Final = 32

@@ -17,8 +17,8 @@ from typing import Any, Final
 from keycluster.client import system
 from keycluster.client.key_client import KeyClient
 from keycluster.client.transport import SOCKET_READ_BYTES
-from keycluster.cluster.dialling import threads
-from keycluster.cluster.dialling.clock import monotonic
+from keycluster.host.dialling import threads
+from keycluster.host.dialling.clock import monotonic
 
 STOP_SECONDS_MAX: Final = 2.0
 """The longest wait for the thread's end. Closing its connections takes up to half a second."""

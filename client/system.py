@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from keycluster.cluster.dialling.clock import monotonic
+from keycluster.host.dialling.clock import monotonic
 
 PLATFORM: str = sys.platform
 """The operating system, for messages and for rejecting server commands. Tests replace it."""

@@ -13,8 +13,8 @@ import anyio
 from anyio.abc import SocketAttribute, SocketStream
 
 from keycluster.client.errors import NodeNotTrusted
-from keycluster.cluster.dialling.resolver import RESOLVER
-from keycluster.cluster.text import read_text
+from keycluster.host.dialling.resolver import RESOLVER
+from keycluster.host.text import read_text
 
 SOCKET_READ_BYTES = 65_536
 NEXT_ADDRESS_SECONDS = 0.25  # RFC 8305, 5.

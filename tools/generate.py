@@ -16,14 +16,12 @@ from tools.cli_reference import write_cli_reference
 from tools.client_methods import write_client_methods, write_service_methods
 from tools.client_reference import HANDWRITTEN, write_client_reference
 from tools.docs_page import write_docs_page
-from tools.features_table import with_features_tables
 from tools.metrics_table import write_metrics_page
 from tools.settings_page import write_settings_page
 from tools.sync_methods import write_sync_methods
 from tools.wire_types import write_wire_types
 
 ROOT: Final = Path(__file__).parent.parent
-FORMATS: Final = "docs/internals/formats.md"
 
 
 def generate() -> dict[str, str]:
@@ -54,7 +52,6 @@ def generate() -> dict[str, str]:
         "docs/reference/api.md": write_docs_page(kms, list(OPERATIONS.values())),
         "docs/reference/configuration.md": write_settings_page(),
         "docs/reference/metrics.md": write_metrics_page(),
-        FORMATS: with_features_tables((ROOT / FORMATS).read_text()),
     }
 
 

@@ -12,8 +12,6 @@ import msgspec
 from msgspec import Raw
 
 from keycluster.client.hsm.credentials import MemberAddress
-from keycluster.cluster.dialling.clock import monotonic
-from keycluster.cluster.dialling.resolver import RESOLVER
 from keycluster.cluster.wire.frames import (
     DEADLINE_MS_MAX,
     FRAME_BYTES_MAX,
@@ -27,6 +25,8 @@ from keycluster.cluster.wire.frames import (
 )
 from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest, decode_refusal
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
+from keycluster.host.dialling.clock import monotonic
+from keycluster.host.dialling.resolver import RESOLVER
 
 READ_BYTES: Final = 65_536
 _VERSION_TAG: Final = 0xA0

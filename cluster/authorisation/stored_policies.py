@@ -22,6 +22,7 @@ from keycluster.cluster.policies.budget import (
 )
 from keycluster.cluster.policies.compiling import unreadable_policy
 from keycluster.cluster.policies.document import check_ordinary_cost
+from keycluster.cluster.rerun import RerunHandler
 from keycluster.cluster.schema.iam.identities import PolicyRecord
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 
@@ -38,7 +39,7 @@ UniqueIds = tuple[tuple[str, str], ...]
 _Source = tuple[str, PolicyKind, UniqueIds, str, bool]
 
 
-class NotCompiledYet(Exception):
+class NotCompiledYet(RerunHandler):
     """Asks a request server to run `work` in a thread, and to repeat the call while it holds on to the result."""
 
     def __init__(self, work: Callable[[], object]) -> None:

@@ -140,6 +140,8 @@ class Replica:
         self._was_skipped = was_skipped
         self.is_withheld = False
         """Keeps this member from serving although it has a lease, while the whole region may have lost writes."""
+        self.has_old_state = False
+        """Keeps this member from serving and proposing until its state is in a version that this release serves."""
         self._includes_void = False  # Whether the state includes a command that may be about to become void.
         self._time: ClusterTime | None = None
         self._time_looked_at = Instant(now - TIME_KEPT_NS)
@@ -340,7 +342,7 @@ class Replica:
         """
         if self._stopped is not None or self._includes_void or self._clock_verdict is ClockVerdict.REFUSES:
             return False
-        if self.divergence.is_suspect or self.is_withheld:
+        if self.divergence.is_suspect or self.is_withheld or self.has_old_state:
             return False
         if self._leadership is not None:
             return self._leadership.may_serve(self._applied, now)

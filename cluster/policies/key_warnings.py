@@ -6,7 +6,6 @@ Such conditions only allow less. A policy in which they would allow more is reje
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
-from keycluster.cluster import features
 from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter, OverBudget
 from keycluster.cluster.policies.document import Document, LazyTests, Statement
 from keycluster.cluster.wire.access import (
@@ -51,15 +50,12 @@ def _claim_problem(key: str, issuer: str, checked: Collection[str], claims: Chec
     issuer = issuer[:CHECKED_ISSUER_CHARACTERS_MAX]
     if claims is None or issuer not in checked:
         return f"the issuer in {key} wasn't checked. It must be registered in the policy's region"
-    causes = (
-        [] if claims.sessions_have_claims else [f" until the region is at version {features.SESSION_CONDITIONS.since}"]
-    )
     if issuer in claims.unregistered_issuers:
-        causes.append(
-            f": https://{issuer} isn't a registered issuer. Compare the spelling, the path's case and any final slash "
-            "with the tokens' iss claim"
+        return (
+            f"no request here has {key}: https://{issuer} isn't a registered issuer. Compare the spelling, the path's "
+            "case and any final slash with the tokens' iss claim"
         )
-    return f"no request here has {key}{', and even then'.join(causes)}" if causes else ""
+    return ""
 
 
 def compiled_statements(document: Document) -> Iterator[tuple[Statement, str]]:

@@ -5,8 +5,6 @@ A user or role can also exceed the budget through its groups and managed policie
 principals than a command could check, so it only schedules a *recheck*: a scan of the account's users and roles.
 
 In version 3, the survey in `row_charges.py` lists keys, users and roles that are over that version's budget.
-`node/status/policy_precheck.py` adds those that an upgraded node's reads already deny. It runs the same scan
-(`scan_table` and `ScannedRow.findings`), but stores nothing.
 """
 
 from collections.abc import Iterator

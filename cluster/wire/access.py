@@ -114,7 +114,7 @@ class CheckSessionClaimsRequest(Shape, frozen=True, kw_only=True):
 
 class CheckSessionClaimsResponse(Shape, frozen=True, kw_only=True):
     sessions_have_claims: bool
-    """False before region version 4."""
+    """Always true. Clients of release 0.6.0 read it."""
     unregistered_issuers: tuple[str, ...] = ()
     """The request's issuers that aren't registered in the region."""
 
@@ -276,7 +276,7 @@ class PreviewKeyPolicyResponse(Shape, frozen=True, kw_only=True):
     calls: tuple[ActionAccess, ...] = ()
     """The decisions for the first of the request's `calls`, at least one. Send the others again."""
     assumes_aliases: bool = False
-    """Whether `with_alias` or `without_alias` was applied. A node before release 0.5.0 ignores them."""
+    """Whether `with_alias` or `without_alias` was applied."""
     next_marker: str | None = None
 
 
@@ -409,6 +409,7 @@ class GetAuthorizationDetailsResponse(Shape, frozen=True, kw_only=True):
     tracking_start_date: UnixSeconds | None = None
     """The time since which the region records the last use of keys. Absent if it doesn't yet."""
     tracks_access_keys: bool = False
+    """Always true. Clients of release 0.6.0 read it."""
     organisation_id: str = ""
     organisation_path: str = ""
     service: str = ""

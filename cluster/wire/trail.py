@@ -155,9 +155,7 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     trail_start: UnixSeconds | None = None
     """On the last page: the start of the trail's first day, if the search reaches back further."""
     search_version: int = 1
-    """A node with version 1, of release 0.3.0, ignores `resource`, `writes_only`, `hide_console_reads` and
-    `group_by_caller`, extends no filter, and reports no omissions. One with version 2 ignores `custody_only`, and
-    searches only an operator's own account. It also ignores sessions' origins and undelivered records."""
+    """Always `SEARCH_VERSION`. Clients of release 0.6.0 read it."""
     complete_until: UnixSeconds | None = None
     """All nodes had delivered their records from before this time when the search began, apart from `omissions`.
     Absent if that is unknown: before region version 5, and with `own_files_only`."""

@@ -184,8 +184,8 @@ def _tls(options: argparse.Namespace) -> "TlsFiles | None":
 
 
 def _oidc(options: argparse.Namespace) -> "OidcSettings | None":
-    from keycluster.cluster.dialling.proxy import ProxyMalformed, configured_proxy
     from keycluster.console.settings import OidcSettings
+    from keycluster.host.dialling.proxy import ProxyMalformed, configured_proxy
 
     given = (options.oidc_issuer, options.oidc_client_id, options.oidc_role)
     if not any(given):

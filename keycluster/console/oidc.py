@@ -22,13 +22,13 @@ import msgspec
 import trio
 
 from keycluster.client.credentials import Credentials
-from keycluster.cluster.dialling.proxy import Proxy
-from keycluster.cluster.dialling.resolver import excluding_lookups
-from keycluster.cluster.dialling.trio_resolver import use_resolver
-from keycluster.cluster.dialling.trust import trusting
 from keycluster.console.forms import Fields
 from keycluster.console.security import tokens_match
 from keycluster.console.settings import OidcSettings, RegionAddress, is_protected
+from keycluster.host.dialling.proxy import Proxy
+from keycluster.host.dialling.resolver import excluding_lookups
+from keycluster.host.dialling.trio_resolver import use_resolver
+from keycluster.host.dialling.trust import trusting
 
 T = TypeVar("T")
 

@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from keycluster.client.endpoints import NodeAddress, split_address
-from keycluster.cluster.dialling.proxy import Proxy
-from keycluster.cluster.text import read_text
 from keycluster.cluster.types import NodeId
+from keycluster.host.dialling.proxy import Proxy
+from keycluster.host.text import read_text
 
 
 @dataclass(frozen=True, slots=True)

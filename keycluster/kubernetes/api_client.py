@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Self
 
-from keycluster.cluster.dialling.trust import trusting
+from keycluster.host.dialling.trust import trusting
 from keycluster.kubernetes.errors import SetupError
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")

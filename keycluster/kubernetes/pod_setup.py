@@ -31,9 +31,9 @@ from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Environment, FolderInUse
 from keycluster.cluster.schema.region.members import MemberState
 from keycluster.cluster.store.errors import StoreError
-from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.custody import CLAIM_BYTES
+from keycluster.host.text import read_text
 from keycluster.kubernetes.api_client import ApiError, KubernetesApi, Record
 from keycluster.kubernetes.errors import SetupError
 from keycluster.kubernetes.region_secrets import CA, ENDPOINTS, FOUNDER, RegionSecrets

@@ -37,10 +37,10 @@ def unknown(reason: str) -> LastUse:
 
 
 async def if_allowed(call: Awaitable[T]) -> T | None:
-    """Returns None if the caller lacks the permission, or the node the operation."""
+    """Returns None if the caller lacks the permission."""
     try:
         return await call
-    except (errors.AccessDeniedException, errors.UnknownOperationException):
+    except errors.AccessDeniedException:
         return None
 
 
@@ -59,7 +59,7 @@ async def of_key(client: KeyClient, key_id: str) -> LastUse:
     if (use := found.key_last_usage) and use.timestamp:
         return LastUse(use.operation or "Used", use.timestamp)
     if found.tracking_start_date is None:
-        return unknown("the region records uses once all of its nodes are upgraded")
+        return unknown("the region hasn't begun to record uses")
     return LastUse(f"None since {_utc(found.tracking_start_date)}")
 
 

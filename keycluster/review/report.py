@@ -33,7 +33,7 @@ from keycluster.review.snapshot import Progress, Snapshot
 DAY_S: Final = 86_400
 _UNREADABLE: Final = (
     "it needs kms:ListAliases, and on the key kms:DescribeKey, kms:ListResourceTags, kms:GetKeyPolicy, kms:ListGrants, "
-    "kms:GetKeyRotationStatus, kms:ListKeyRotations and kms:GetKeyLastUsage, at a node of release 0.4.0 or later"
+    "kms:GetKeyRotationStatus, kms:ListKeyRotations and kms:GetKeyLastUsage"
 )
 
 
@@ -180,7 +180,7 @@ def _credential_findings(snapshot: Snapshot, thresholds: Thresholds) -> Iterator
     now = snapshot.account.time
     for key in snapshot.access_keys:
         name, since = key.access_key_id + ("" if key.is_active else " (inactive)"), key.last_used or key.created
-        if snapshot.account.tracks_access_keys and now - since >= thresholds.unused_days * DAY_S:
+        if now - since >= thresholds.unused_days * DAY_S:
             yield Finding(
                 kind="unused-credential", subject=key.user_arn, detail=f"{name}: {_unused(key.last_used, since)}"
             )
@@ -203,8 +203,8 @@ def _left_out(snapshot: Snapshot, thresholds: Thresholds, *, is_inconsistent: bo
         )
     if is_inconsistent:
         yield "policies or groups that changed during the review: run it again"
-    if tracked is None or not account.tracks_access_keys:
-        yield "unused keys or access keys: the region records their use only once all nodes are upgraded"
+    if tracked is None:
+        yield "unused keys or access keys: the region hasn't begun to record their use"
     elif any(key.summary.creation_date < tracked - DAY_S for key in snapshot.keys) and (
         account.time - tracked < thresholds.unused_days * DAY_S
     ):

@@ -32,6 +32,7 @@ from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.failures import MACHINE_FAILURES, describe_bug
+from keycluster.cluster.rerun import RerunHandler
 from keycluster.cluster.schema.commands import (
     COMMAND_BYTES_MAX,
     NO_REQUEST_ID,
@@ -260,7 +261,7 @@ class Dispatch:
                 if not isinstance(response, KeyStoreRequest):
                     return CallResult(number, operation, caller, response, None, request, details=details)
                 ask = response
-        except (NotSettledYet, NotComputedYet, NotCompiledYet, NotArchivedYet):
+        except RerunHandler:
             pass
         except HiddenKeyDenied as error:
             unseen = DelayedRefusal(self.refusal(operation, error), self._clock.read_at)
@@ -407,7 +408,7 @@ class Dispatch:
                 self._check_serving(waiting)
                 return self._body(waiting, terms)
             return self._use_now(waiting)
-        except (NotSettledYet, NotComputedYet, NotCompiledYet, NotArchivedYet):  # A key, alias or policy has changed.
+        except RerunHandler:  # A key, alias or policy has changed.
             raise waiting.route.unavailable(NOT_SERVING_TEXT) from None
 
     async def _read(self, waiting: PendingRequest) -> msgspec.Struct:

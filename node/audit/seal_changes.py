@@ -17,7 +17,6 @@ async def record_seal_change(trail: AuditRecorder, consensus: Consensus, clock: 
         "processId": change.process_id,
         "invokedBy": change.invoked_by,
     }
-    # With finished fields, release 0.3.0 renders the same bytes if it delivers this record after a rollback.
     shown = {REPLICATED: {"eventSource": OPERATORS, "responseElements": details}}
     trail.note_region_event(EVENT_NAME, event=b"", time=consensus.cluster_time() or clock.wall(), shown=shown)
     try:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from keycluster.cluster.raft.messages import Entry, SnapshotMeta
+from keycluster.cluster.rerun import RerunHandler
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import ClusterTime, Instant, LogIndex, NodeId, RunningTime, Term, WallTime
@@ -19,7 +20,7 @@ from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.errors import DependencyTimeoutException
 
 
-class NotSettledYet(Exception):
+class NotSettledYet(RerunHandler):
     """The response would depend on entries that another serving node may not have applied yet.
 
     Read the state again once every serving node has applied `index`.

@@ -6,7 +6,6 @@ from typing import Final
 import trio
 
 from keycluster.cluster.environment import Network
-from keycluster.cluster.versions import KNOWN
 from keycluster.node.consensus.peer_link import (
     FrameReader,
     Opening,
@@ -36,7 +35,7 @@ async def call_peer(peer: Peer, opening: Opening, *, network: Network, secrets: 
             await stream.send_all(encode_opening(opening))
             body = await FrameReader(stream).read()
             if body is not None:
-                return decode_opening(body, region=secrets.region, versions=KNOWN)
+                return decode_opening(body, region=secrets.region)
         return None
     finally:
         await stream.aclose()

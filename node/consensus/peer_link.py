@@ -21,7 +21,7 @@ from keycluster.cluster.consensus.history import HistoryReport
 from keycluster.cluster.consensus.peer_messages import PeerMessage, PeerMessageMalformed, array_of, decode_peer_messages
 from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.cluster.versions import Since, Versions, encode
+from keycluster.cluster.versions import UPGRADE_STEP, Since, Versions, encode
 from keycluster.node.config import NodeConfig
 
 PEER_FRAME_BYTES_MAX = 8 * 1024 * 1024  # Exceeds `FRAME_FILL_BYTES` (peers.py) plus one message.
@@ -122,25 +122,21 @@ def encode_opening(opening: Opening) -> bytes:
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
-def agree(ours: Versions, theirs: Versions) -> int:
-    """Returns the newest version that both ends support. Raises PeerProtocolError if there is none."""
-    version = min(ours.newest, theirs.newest)
-    if version < max(ours.oldest, theirs.oldest):
-        raise PeerProtocolError(f"the peer supports {theirs}, this node {ours}: upgrade the older of the two")
-    return version
+def check_versions(ours: Versions, theirs: Versions) -> None:
+    """Raises PeerProtocolError if two releases have no version in common."""
+    if min(ours.newest, theirs.newest) < max(ours.oldest, theirs.oldest):
+        raise PeerProtocolError(f"the peer supports {theirs}, and this node {ours}: {UPGRADE_STEP}")
 
 
-def decode_opening(body: bytes, *, region: str, versions: Versions) -> Opening:
+def decode_opening(body: bytes, *, region: str) -> Opening:
     """Decodes a `Hello` or `Rejection`.
 
-    Raises PeerProtocolError if it is malformed, or is a `Hello` from another region or with no version in common.
+    Raises PeerProtocolError if it is malformed, or is a `Hello` from another region.
     """
     try:
         opening = _opening.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise PeerProtocolError(f"undecodable hello: {type(error).__name__}") from None
-    if isinstance(opening, Hello):
-        agree(versions, opening.versions)
-        if opening.region != region:
-            raise PeerProtocolError(f"the peer belongs to region {opening.region}")
+    if isinstance(opening, Hello) and opening.region != region:
+        raise PeerProtocolError(f"the peer belongs to region {opening.region}")
     return opening

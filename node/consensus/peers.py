@@ -53,6 +53,7 @@ from keycluster.node.consensus.peer_link import (
     Opening,
     PeerProtocolError,
     Rejection,
+    check_versions,
     decode_messages,
     decode_opening,
     encode_opening,
@@ -387,12 +388,13 @@ class Peers:
                 raise PeerProtocolError("the peer did not respond to the hello")
             if answer.versions.newest < receiver.region_version():
                 raise PeerProtocolError(TOO_OLD)
+            check_versions(self._versions, answer.versions)
             await self._check_for_rollback(answer)
             return answer.versions
         raise PeerProtocolError("the peer did not respond to the hello in time")
 
     def _decode_opening(self, body: bytes) -> Opening:
-        opening = decode_opening(body, region=self._region, versions=self._versions)
+        opening = decode_opening(body, region=self._region)
         if isinstance(opening, Hello) and opening.timing != self._timing:
             raise PeerProtocolError("the peer has a different lease_ms or election_ms: all nodes need the same")
         return opening
@@ -511,6 +513,8 @@ class Peers:
             farewell = f"the region is in version {version}, which this release doesn't support: install a newer one"
             await self._send(stream, encode_opening(Rejection(farewell)))
             raise PeerProtocolError(TOO_OLD)
+        # No `Rejection` here, which would stop the peer. The first node to skip a release would stop all the others.
+        check_versions(self._versions, hello.versions)
         # Responds before the check, so that the peer learns of this node's history even if that stops this node.
         await self._send(stream, encode_opening(self._hello(peer)))
         await self._check_for_rollback(hello)

@@ -324,15 +324,21 @@ class Proposals:
                 backoff.reset()
 
     async def _who_leads(self) -> NodeId:
-        """Waits for a leader to be known. Raises `NoLeader` after `HELD_S_MAX`."""
-        if self._replica.core.leader is None:
+        """Waits for a leader to be known, and for a state that this release serves. Raises `NoLeader` after
+        `HELD_S_MAX`."""
+        replica = self._replica
+        if replica.core.leader is None or replica.has_old_state:
             with trio.move_on_after(HELD_S_MAX):
-                while self._replica.core.leader is None:
+                while replica.core.leader is None or replica.has_old_state:
                     await self._leadership_moved.wait()
-        leader = self._replica.core.leader
-        if leader is None:
+        leader = replica.core.leader
+        if leader is None or replica.has_old_state:
             raise NoLeader
         return leader
+
+    def wake_held_commands(self) -> None:
+        self._leadership_moved.set()
+        self._leadership_moved = trio.Event()
 
     async def _propose_here(self, command: bytes) -> Outcome | ProposalFailure:
         ask = PendingReply[Outcome | ProposalFailure]()
@@ -490,8 +496,7 @@ class Proposals:
             self._lines.hurry()
             for callback in self._leader_watchers:
                 callback()
-            self._leadership_moved.set()
-            self._leadership_moved = trio.Event()
+            self.wake_held_commands()
         if self._in_log.by_index:
             for _, deliver, outcome in self._in_log.release(self._replica, self._clock.now()):
                 deliver(outcome)

@@ -22,7 +22,10 @@ from keycluster.cluster.consensus.replica import StateDiverged
 from keycluster.cluster.consensus.witness import RolledBack
 from keycluster.cluster.environment import Bucket, Environment, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.node.api import IS_COMPILED
 from keycluster.node.concurrency.actors import describe
@@ -111,6 +114,7 @@ def open_node(
     with ExitStack() as opened:
         folder = open_folder(config, environment=environment, waits=waits)
         opened.callback(folder.close)
+        _check_hold(config, folder.stores.state.view)
         memory, processes = usable_memory(), 1
         # The processes share 64-bit words, which must be written atomically.
         if logging is not None and sys.maxsize > 1 << 32:
@@ -149,6 +153,16 @@ def open_node(
         except (SealError, StoreError, ObjectStoreUnfit) as error:
             raise CommandFailed(str(error)) from None
         return node, opened.pop_all().close
+
+
+def _check_hold(config: NodeConfig, state: StateReader) -> None:
+    """The node could serve only by raising a version that the operator has held, to keep a way back."""
+    region, held = load_region(state), config.hold_version
+    if region is not None and held is not None and max(held, region.version) < OLDEST_SERVED:
+        raise CommandFailed(
+            f"hold_version = {held} keeps the region in version {region.version}, which this release doesn't serve",
+            hint="remove that setting, which ends the way back, or run the release before",
+        )
 
 
 def _children(config: NodeConfig, environment: Environment, logging: Logging) -> RealChildren:

@@ -23,10 +23,10 @@ from cryptography.x509.oid import NameOID
 from msgspec import Struct
 
 from keycluster.cluster.environment import Disk, Entropy, TlsIdentity
-from keycluster.cluster.text import read_text
 from keycluster.cluster.types import NodeId, WallTime
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact
 from keycluster.cluster.wire.hsm_rotation import Rotation
+from keycluster.host.text import read_text
 from keycluster.node.hsm_protocol.ca_chain import CaChain
 from keycluster.node.hsm_protocol.facts import RecordSigner, content_of
 from keycluster.node.hsm_protocol.link_client import HsmMember

@@ -4,10 +4,10 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.environment import DialHttps
 from keycluster.cluster.schema.iam.issuers import DiscoveryRecord
 from keycluster.cluster.wire.errors import ValidationException
+from keycluster.host.dialling.resolver import excluding_lookups
 from keycluster.node.issuers.https import FetchFailed, HttpsClient, address_of, quoted
 from keycluster.node.issuers.issuer_keys import KeySet, read_key_set
 from keycluster.node.issuers.web_identity import read_json_object

@@ -19,7 +19,6 @@ import trio
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, seal_secret
-from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.environment import Entropy, Network
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
 from keycluster.cluster.schema.key_stores.records import (
@@ -35,6 +34,7 @@ from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import KMS_USER, ChangePassword, HsmCode, HsmRefusal, LogIn, Session, Spread
+from keycluster.host.dialling.resolver import excluding_lookups
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import is_final
 from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember, LinkLost, connected

@@ -20,7 +20,6 @@ import structlog
 import trio
 
 from keycluster.cluster.backoff import Backoff
-from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.environment import Network, TlsIdentity
 from keycluster.cluster.wire.hsm import (
     KMS_USER,
@@ -32,6 +31,7 @@ from keycluster.cluster.wire.hsm import (
     HsmRefusal,
     HsmRequest,
 )
+from keycluster.host.dialling.resolver import excluding_lookups
 from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember, LinkLost, connected
 
 CONNECT_S_MAX: Final = 5.0

@@ -9,7 +9,6 @@ import trio
 from msgspec.structs import replace
 
 from keycluster.cluster.crypto.hierarchy import Keyring
-from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.environment import ByteStream, DialError, Entropy, Network
 from keycluster.cluster.types import ClusterTime, NodeId
 from keycluster.cluster.wire.errors import KmsError, ValidationException, error_of
@@ -27,6 +26,7 @@ from keycluster.cluster.wire.frames import (
     decode_server_greeting,
     encode_greeting,
 )
+from keycluster.host.dialling.resolver import excluding_lookups
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.links.keys import OpenLink, open_link
 from keycluster.node.links.peer_reports import check_incarnation, own_report, store_report
@@ -224,8 +224,7 @@ class LinkChannel:
 
 async def _handshake(address: str, stream: ByteStream, link: OpenLink, hello: LinkHello) -> _Connection:
     reader = FrameReader(stream)
-    closed = "the node closed the connection: it may run a release before 0.3.0, which has no links"
-    challenge = await _exchange(stream, reader, hello, closed=closed)
+    challenge = await _exchange(stream, reader, hello)
     if not isinstance(challenge, Challenge):
         raise MessageRejected(f"{type(challenge).__name__} is not expected here")
     certificate = certificate_fingerprint(stream.peer_certificate or b"")
@@ -237,13 +236,11 @@ async def _handshake(address: str, stream: ByteStream, link: OpenLink, hello: Li
     return connection
 
 
-async def _exchange(
-    stream: ByteStream, reader: FrameReader, request: ClientGreeting, *, closed: str = "the connection was closed"
-) -> ServerGreeting:
+async def _exchange(stream: ByteStream, reader: FrameReader, request: ClientGreeting) -> ServerGreeting:
     await stream.send_all(encode_greeting(request))
     body = await reader.read()
     if body is None:
-        raise _AttemptFailed(closed)
+        raise _AttemptFailed("the connection was closed")
     response = decode_server_greeting(body)
     if isinstance(response, Refused):
         raise _AttemptFailed(printable(response.message or response.code), is_refusal=not response.retryable)

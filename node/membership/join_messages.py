@@ -13,7 +13,7 @@ The token's secret is never sent. A man in the middle has to present a different
 at the other end. An attacker who replays a request gets a response whose domain keys only the original joiner can
 unwrap. They can't substitute another `answer_key` even with the token, because the joiner has signed it.
 
-Since region version 4, a *preview* may precede the join. It has the same form, with the bodies `PreviewRequest` and
+A *preview* may precede the join. It has the same form, with the bodies `PreviewRequest` and
 `Preview` and the sides 3 and 4, and doesn't use up the token.
 """
 
@@ -35,8 +35,6 @@ from keycluster.node.seals.sealing import Contact, GenerationNumber
 
 VERSION = 1
 """Format version of an `Admission`. The version in a request has a different meaning: see `JoinRequest`."""
-MALFORMED_TEXT = "The join is malformed"
-"""Prefix of the error for a request that a node can't decode. The joiner then retries in an older release's format."""
 VERSION_MAX = 2**32 - 1  # The largest version that the log can store.
 NONCE_BYTES = 32
 PROOF_BYTES = 32
@@ -77,7 +75,7 @@ class JoinRequest(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
     """The body of a join request: the new node, its requested role and AZ, and the public keys to pin."""
 
     version: Annotated[int, Meta(ge=1, le=VERSION_MAX)]
-    """The newest version that the new node's release supports (`cluster/versions.py`). Release 0.1.0 accepts only 1."""
+    """The newest version that the new node's release supports (`cluster/versions.py`)."""
     token_id: Annotated[bytes, Meta(min_length=TOKEN_ID_BYTES, max_length=TOKEN_ID_BYTES)]
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     region: Text

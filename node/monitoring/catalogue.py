@@ -235,7 +235,7 @@ METRICS: Final = (
     ),
     _one(
         "unproven_time_seconds",
-        "The downtime and forward clock jumps since the time was last confirmed. Absent before region version 4",
+        "The downtime and forward clock jumps since the time was last confirmed",
         lambda seen: seen.unproven_s,
     ),
     _one("disk_free_bytes", "Free space on the data directory's disk", lambda seen: seen.member.free_bytes),
@@ -344,12 +344,12 @@ METRICS: Final = (
     _one(
         "backup_verified",
         "1 if there is a verified backup for the current recovery key. Absent while the region's version is below 3",
-        lambda seen: seen.backups.last_backup is not None if seen.backups.records_backups else None,
+        lambda seen: seen.backups.last_backup is not None,
     ),
     _one("backup_age_seconds", "Age of the last verified backup, if there is one", lambda seen: seen.backup_age_s),
     _one(
         "unprotected_keys",
-        "Keys that a restore would lose, or lose material of. Absent while the node counts, and below region version 3",
+        "Keys that a restore would lose, or lose material of. Absent while the node counts",
         lambda seen: seen.exposure.keys,
     ),
     _one(

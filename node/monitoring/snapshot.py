@@ -29,6 +29,7 @@ from keycluster.node.services import NodeServices
 from keycluster.node.system.certificate_files import CertificateFiles
 
 NO_LEASE = "it has no lease"
+OLD_STATE = "it needs a majority of nodes with this release, to bring its data up to date"
 WRONG_CLOCK = "its clock is off"
 NO_LEADER = "it can't reach a leader"
 NO_RECORDS = "it can't store audit records"
@@ -95,7 +96,7 @@ class MetricsSnapshot:
     def _why_not_serving(self) -> str:
         if self.member.replica.clock_verdict is ClockVerdict.REFUSES:
             return f"{WRONG_CLOCK} by {self.clock_offset_s or 0:+.0f} s from cluster time: correct it (NTP)"
-        return NO_LEASE
+        return OLD_STATE if self.member.replica.has_old_state else NO_LEASE
 
     @cached_property
     def status(self) -> MemberStatus:
@@ -169,8 +170,7 @@ class MetricsSnapshot:
 
     @property
     def custody_change_ages_s(self) -> dict[str, float]:
-        status = custody_status(self.member.consensus)
-        return {} if status is None else {kind.event: kind.age_seconds for kind in status.changes}
+        return {kind.event: kind.age_seconds for kind in custody_status(self.member.consensus).changes}
 
     @property
     def standby_nodes(self) -> int:

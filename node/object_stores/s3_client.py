@@ -34,8 +34,6 @@ import trio
 from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import S3Store
 
-from keycluster.cluster.dialling.signing import signed_headers
-from keycluster.cluster.dialling.trust import trusting
 from keycluster.cluster.environment import (
     Bucket,
     ObjectStoreFailed,
@@ -44,7 +42,9 @@ from keycluster.cluster.environment import (
     Renewable,
     present,
 )
-from keycluster.cluster.text import read_text
+from keycluster.host.dialling.signing import signed_headers
+from keycluster.host.dialling.trust import trusting
+from keycluster.host.text import read_text
 from keycluster.node.object_stores.s3_route import choose_route
 
 T = TypeVar("T")

@@ -11,8 +11,8 @@ from typing import Final
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 from urllib.request import HTTPSHandler, Request
 
-from keycluster.cluster.dialling.proxy import is_exempt
 from keycluster.cluster.environment import ROUTE, Bucket, ObjectStoreUnfit
+from keycluster.host.dialling.proxy import is_exempt
 from keycluster.node.object_stores.tls_proxy import TlsProxyHandler
 
 _PORTS: Final = {"http": 80, "https": 443}

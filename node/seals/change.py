@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.environment import Disk, Entropy
-from keycluster.cluster.text import read_text
+from keycluster.host.text import read_text
 from keycluster.node.seals import control
 from keycluster.node.seals.devices import rejected_pin_file
 from keycluster.node.seals.sealing import (

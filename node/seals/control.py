@@ -95,8 +95,8 @@ def connect(data: Path, *tested: SealConfig) -> Iterator[socket.socket]:
                 yield node
                 return
     raise NotListening(
-        f"{data} is in use by a process that accepts no seal changes, such as a node that is still starting or runs an "
-        "older release. Stop a serving node only if `keycluster seal test` shows a working seal"
+        f"{data} is in use by a process that accepts no seal changes, such as a node that is still starting. "
+        "Stop a serving node only if `keycluster seal test` shows a working seal"
     )
 
 

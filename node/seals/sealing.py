@@ -376,10 +376,7 @@ class SealedFile(SealedContent):
 
     def hybrid_key(self) -> bytes:
         """Returns the public key of the node's hybrid (ML-KEM and X25519) key pair, which the first call generates.
-        Blocking.
-
-        Call this only from region version 2 on: older releases can't read a file that contains the pair.
-        """
+        Blocking."""
         with self._writing:
             if not self._secrets.hybrid_public:
                 pair = self._entropy.new_wrap_key_pair(hybrid=True)

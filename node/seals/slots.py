@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from keycluster.cluster.environment import Entropy
-from keycluster.cluster.text import read_text
+from keycluster.host.text import read_text
 from keycluster.node.seals.devices import (
     SealOwner,
     decrypt_secret,

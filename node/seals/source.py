@@ -65,9 +65,6 @@ class InRegion(HasSeal, Protocol):
     @property
     def region(self) -> str: ...
 
-    @property
-    def hold_version(self) -> int | None: ...
-
 
 def new_seal(config: HasSeal, *, disk: Disk, entropy: Entropy) -> Seal:
     """Returns the seal for a new node, and creates the key file if it doesn't exist. Blocking.

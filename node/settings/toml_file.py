@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from keycluster.cluster.text import name_of, read_text
+from keycluster.host.text import name_of, read_text
 
 CONFIG_BYTES_MAX = 65_536
 _AT_FAULT = re.compile(r"\(at line (\d+), column (\d+)\)$")

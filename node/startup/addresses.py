@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.dialling.trio_resolver import use_resolver
+from keycluster.host.dialling.trio_resolver import use_resolver
 from keycluster.node.config import NodeConfig
 from keycluster.node.settings.addresses import split_address
 from keycluster.node.settings.listeners import ListenerConfig, MetricsConfig

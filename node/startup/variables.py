@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from keycluster.cluster.dialling.proxy import ProxyMalformed, configured_proxy
+from keycluster.host.dialling.proxy import ProxyMalformed, configured_proxy
 from keycluster.node.config import NodeConfig
 from keycluster.node.startup.findings import Finding, NextStart, risk, warning
 from keycluster.node.startup.paths import user_name

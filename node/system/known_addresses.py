@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from keycluster.cluster.dialling.resolver import RESOLVER
 from keycluster.cluster.environment import Disk
+from keycluster.host.dialling.resolver import RESOLVER
 
 FILE_NAME: Final = "addresses.json"
 

@@ -16,9 +16,6 @@ from itertools import count
 
 import trio
 
-from keycluster.cluster.dialling.proxy import Proxy, configured_proxy
-from keycluster.cluster.dialling.resolver import RESOLVER, excluding_lookups
-from keycluster.cluster.dialling.trio_resolver import use_resolver
 from keycluster.cluster.environment import (
     ADDRESS_NOT_REPORTED,
     DEFAULT_LIMITS,
@@ -31,6 +28,9 @@ from keycluster.cluster.environment import (
     TlsIdentity,
     Trusted,
 )
+from keycluster.host.dialling.proxy import Proxy, configured_proxy
+from keycluster.host.dialling.resolver import RESOLVER, excluding_lookups
+from keycluster.host.dialling.trio_resolver import use_resolver
 from keycluster.node.identity.pki import CertificateRefused
 from keycluster.node.settings.addresses import join_address, split_address
 from keycluster.node.system.hand_over import Inlet, Outlet, hand_to_idlest

@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_private_key,
 )
 
-from keycluster.cluster.dialling.trust import trusting
 from keycluster.cluster.environment import Renewable, TlsIdentity, Trusted, each_of, present
+from keycluster.host.dialling.trust import trusting
 from keycluster.node.system.client_hello import groups_in, is_cheap, should_use_p256, system_groups
 from keycluster.node.system.descriptors import transient_path
 

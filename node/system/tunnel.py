@@ -5,8 +5,8 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.dialling.proxy import Proxy
 from keycluster.cluster.environment import ByteStream, DialError
+from keycluster.host.dialling.proxy import Proxy
 
 HEAD_BYTES_MAX: Final = 16_384
 _HEAD: Final = re.compile(rb"HTTP/1\.[01] (\d{3})\b.*?\n\r?\n", re.DOTALL)

@@ -10,7 +10,7 @@ import structlog
 import trio
 
 from keycluster.cluster.environment import BUCKET_VARIABLES, ROUTE, bucket_variables
-from keycluster.cluster.text import read_text
+from keycluster.host.text import read_text
 from keycluster.node.concurrency.actors import next_look
 
 FILE_NAME: Final = "environment"

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
-from keycluster.cluster.text import read_text
+from keycluster.host.text import read_text
 from keycluster.simulations.campaign.origin import Origin, origin
 from keycluster.simulations.runs import NO_REPLAY_FILE, Failure, RunSpec, SeedReport, SpecMalformed, json_object
 

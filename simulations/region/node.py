@@ -51,7 +51,6 @@ from keycluster.simulations.region.environment.network import SimNetwork
 from keycluster.simulations.region.environment.objects import SimObjectStore
 from keycluster.simulations.region.environment.process import Process
 from keycluster.simulations.region.environment.wire import Wire
-from keycluster.simulations.region.releases import admit_as_before
 
 DISK_S = 0.0003  # The latency of a synced write on a data centre SSD.
 MACHINE_PAUSED_CHANCE = 0.5  # Otherwise only the member's process is paused, not its request servers.
@@ -471,7 +470,6 @@ class SimNode:
         except BaseException:
             close()
             raise
-        admit_as_before(self.release, node.member.consensus)
         node.member.watch, node.member.owner = self._watch, self
         self._watch.opened(self, secrets)
         return node, close

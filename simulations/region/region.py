@@ -25,7 +25,7 @@ from keycluster.cluster.schema.region.members import MemberRecord, MemberRole, M
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import MILLISECOND, SECOND, AccountId, NodeId
-from keycluster.cluster.versions import FIRST
+from keycluster.cluster.versions import FIRST, OLDEST_SERVED
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
 from keycluster.node.api.limits import DEFAULT_LIMITS
@@ -293,9 +293,9 @@ class SimRegion:
         """Creates the region on its first node, and waits until that node serves."""
         node = self.add_machine(name, az=az, role=MemberRole.VOTER)
         environment = node.environment("founding")
-        # In the first version, because a node may start with an older release.
+        # In the oldest version, because a node may start with the previous release.
         founded = found_region(
-            node.config, account=ACCOUNT, access_key=ACCESS_KEY, environment=environment, version=FIRST
+            node.config, account=ACCOUNT, access_key=ACCESS_KEY, environment=environment, version=OLDEST_SERVED
         )
         self.client_ca = founded.client_ca
         node.start()

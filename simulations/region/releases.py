@@ -1,49 +1,40 @@
 """The releases that the nodes of a simulated region run.
 
-An upgrade starts at an older release and ends at the current code. The two must apply the log identically until the
-region's version rises, so the older release uses its own `apply`, imported from another copy of the package. Its nodes
-also log wrapped domain keys if that release did. In all other respects they run the current code, limited to the
-versions that the release knows. `tests/region/test_upgrade.py` runs complete nodes of two releases.
+An upgrade starts at the previous release and ends at the current code. The two must apply the log identically until the
+region's version rises, so the older release uses its own `apply`, imported from another copy of the package. In all
+other respects its nodes run the current code, limited to the versions that the release knows.
+`tests/region/test_upgrade.py` runs complete nodes of two releases.
 """
 
-import random
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 
 import msgspec
-from msgspec.structs import replace
 
-from keycluster.cluster import features
 from keycluster.cluster.raft.messages import Entry
-from keycluster.cluster.schema.commands import Outcome, decode_command, encode_command
-from keycluster.cluster.schema.region.members import AdmitMember
+from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.store.transaction import StateTx
-from keycluster.cluster.versions import FIRST, KNOWN, Versions
-from keycluster.node.consensus.proposals import Proposals
+from keycluster.cluster.versions import KNOWN, Versions
 from keycluster.node.membership.release import THIS_RELEASE, Release
 from keycluster.simulations.runs import SpecMalformed
 
 PACKAGE = "keycluster"
-APPLY_PLACES = ("keycluster.cluster.state_machine.apply", "keycluster.cluster.keys.apply")
-"""The modules in which releases define `apply_entry`, newest first."""
-WRAPS = ((1, b"domain key 1, wrapped to the new member"),)
 
 
-def older_release(folder: str | None, *, seed: int = 0) -> Release:
-    """Returns the release of the package in `folder`. For None, returns the current code limited to an older region
-    version, which `seed` selects.
+def older_release(folder: str | None) -> Release:
+    """Returns the release of the package in `folder`. For None, returns the current code limited to the previous
+    release's version.
 
     Raises `SpecMalformed` if there is no such package.
     """
     if folder is not None:
         return _release_in(folder)
-    newest = random.Random(f"release/{seed}").randrange(KNOWN.oldest, KNOWN.newest)
-    return Release(Versions(KNOWN.oldest, newest), THIS_RELEASE.apply_entry)
+    return Release(Versions(KNOWN.oldest, KNOWN.oldest), THIS_RELEASE.apply_entry)
 
 
 @cache
@@ -51,11 +42,15 @@ def _release_in(folder: str) -> Release:
     if not Path(folder, PACKAGE, "cluster").is_dir():
         raise SpecMalformed(f"{folder} holds no package {PACKAGE}: give the folder of another checkout")
     with _importing_from(folder):
-        versions = _import_first(("keycluster.cluster.versions",))
-        apply = _import_first(APPLY_PLACES)
-        messages = import_module("keycluster.cluster.raft.messages")
-    if apply is None:
-        raise SpecMalformed(f"{folder}: this {PACKAGE} applies its log in none of {', '.join(APPLY_PLACES)}")
+        try:
+            versions = import_module("keycluster.cluster.versions")
+            apply = import_module("keycluster.cluster.state_machine.apply")
+            messages = import_module("keycluster.cluster.raft.messages")
+        except ModuleNotFoundError as error:
+            raise SpecMalformed(f"{folder} doesn't hold the previous release: it lacks {error.name}") from None
+    known = Versions(*msgspec.structs.astuple(versions.KNOWN))
+    if known.newest < KNOWN.oldest:
+        raise SpecMalformed(f"{folder} holds a release before the previous one: it supports only {known}")
 
     def apply_entry(state: StateTx, entry: Entry) -> Outcome:
         """Calls the older `apply_entry`, converting to and from the older package's own types."""
@@ -63,24 +58,7 @@ def _release_in(folder: str) -> Release:
         outcome = apply.apply_entry(state, messages.Entry(entry.term, entry.index, kind, entry.payload))
         return msgspec.msgpack.decode(msgspec.msgpack.encode(outcome), type=Outcome)
 
-    known = Versions(FIRST, FIRST) if versions is None else Versions(*msgspec.structs.astuple(versions.KNOWN))
     return Release(known, apply_entry)
-
-
-def admit_as_before(release: Release, proposals: Proposals) -> None:
-    """Emulates releases before `features.HYBRID_WRAPS`, which logged the domain keys wrapped for a new member."""
-    if release.versions.newest >= features.HYBRID_WRAPS.since:
-        return
-    propose = proposals.propose
-
-    async def propose_with_wraps(command: bytes) -> Outcome:
-        decoded = decode_command(command)
-        if isinstance(decoded.body, AdmitMember):
-            body = replace(decoded.body, member=replace(decoded.body.member, wraps=WRAPS))
-            command = encode_command(body, decoded.caller)
-        return await propose(command)
-
-    proposals.propose = propose_with_wraps  # type: ignore[method-assign]
 
 
 @contextmanager
@@ -100,10 +78,3 @@ def _importing_from(folder: str) -> Iterator[None]:
 def _taken_out() -> dict[str, ModuleType]:
     names = [name for name in sys.modules if name.partition(".")[0] == PACKAGE]
     return {name: sys.modules.pop(name) for name in names}
-
-
-def _import_first(names: tuple[str, ...]) -> ModuleType | None:
-    for name in names:
-        with suppress(ModuleNotFoundError):
-            return import_module(name)
-    return None

@@ -152,7 +152,7 @@ def run(spec: RunSpec, *, trace: Trace | None = None) -> SeedReport:
             operations_per_s=drawn.plan.rate_per_s,
             faults=drawn.faults,
         )
-        release = older_release(spec.before, seed=spec.seed) if _is_upgraded(drawn.faults) else THIS_RELEASE
+        release = older_release(spec.before) if _is_upgraded(drawn.faults) else THIS_RELEASE
         template = template_of(drawn.shape, release)
         forget_hits()
         this = _Run(spec, drawn, template, trace=trace, report=report)
@@ -186,10 +186,10 @@ def _draw(spec: RunSpec) -> _RunPlan:
         kinds = [kind for kind in (SUPPORTED if spec.kinds is None else spec.kinds) if kind in STRIKES]
         nodes = shape.voters + shape.learners
         faults = draw_schedule(spec.seed, time_ns=spec.time_ns, kinds=kinds, nodes=nodes, gap_scale=GAP_SCALE)
-    hsm_azs = _draw_hsm_azs(spec.seed, faults)
-    has_rights = not _is_upgraded(faults) and random.Random(f"right/{spec.seed}").random() < RIGHTS_CHANCE
-    has_key_kinds = not _is_upgraded(faults) and random.Random(f"kinds/{spec.seed}").random() < KEY_KINDS_CHANCE
-    archive = None if _is_upgraded(faults) else draw_archive(spec.seed)
+    hsm_azs = _draw_hsm_azs(spec.seed)
+    has_rights = random.Random(f"right/{spec.seed}").random() < RIGHTS_CHANCE
+    has_key_kinds = random.Random(f"kinds/{spec.seed}").random() < KEY_KINDS_CHANCE
+    archive = draw_archive(spec.seed)
     plan = draw_plan(
         spec.seed,
         clients=spec.clients,
@@ -207,15 +207,13 @@ def _draw(spec: RunSpec) -> _RunPlan:
         plan=plan if archive is None else replace(plan, weights=plan.weights | {"rotate_on_demand": 0.0}),
         archive=archive,
         hsm_azs=hsm_azs,
-        processes=1 if _is_upgraded(faults) else random.Random(f"processes/{spec.seed}").choice(PROCESSES),
+        processes=random.Random(f"processes/{spec.seed}").choice(PROCESSES),
     )
 
 
-def _draw_hsm_azs(seed: int, faults: Sequence[Fault]) -> tuple[str, ...]:
-    """Draws the AZs of the HSM nodes. A run with an upgrade has none, since the older version may lack custom key
-    stores."""
+def _draw_hsm_azs(seed: int) -> tuple[str, ...]:
     rng = random.Random(f"hsms/{seed}")
-    if rng.random() >= HSMS_CHANCE or _is_upgraded(faults):
+    if rng.random() >= HSMS_CHANCE:
         return ()
     return tuple(az_name(number) for number in range(rng.choice(HSMS)))
 

@@ -25,7 +25,6 @@ from keycluster.cluster.state_machine.region.members import JOIN_TOKEN_NS
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire import sts
-from keycluster.cluster.wire.errors import ConflictException
 from keycluster.node.operations.maintenance import LOOK_EVERY_S
 from keycluster.simulations.region.region import SimRegion, az_name
 from keycluster.simulations.region.workload import SimWorkload
@@ -68,8 +67,7 @@ async def demand_true_time(region: SimRegion, work: SimWorkload, rng: random.Ran
         await trio.sleep(2 * NOTICED_S)
         scenario.check_recovered()
         if rng.random() < CONFIRM_CHANCE:
-            with suppress(ConflictException):  # Version 3 refuses while its time is ahead.
-                await region.operate("ConfirmTime")
+            await region.operate("ConfirmTime")
             await trio.sleep(NOTICED_S)
         nursery.cancel_scope.cancel()
 

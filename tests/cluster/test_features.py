@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.cluster.features import FEATURES
-from keycluster.cluster.versions import FIRST, KNOWN
+from keycluster.cluster.versions import FIRST, KNOWN, OLDEST_SERVED
 from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION
 
@@ -48,6 +48,15 @@ OTHER_VERSIONS = {
     "node/membership/join_messages.py": ["admission.version"],
 }
 """For each file, the expressions that gate no feature, such as the version of a file format or of a record."""
+READERS_OF_OLDER_DATA = {
+    "keycluster/cli/backup/backup_commands.py",
+    "node/archive/rollback.py",
+    "node/consensus/raft_driver.py",
+    "node/membership/recovery.py",
+    "node/membership/restoring.py",
+    "node/storage/data_directory.py",
+}
+"""They read a backup or a stopped node's files, or run before the region's version has risen."""
 
 
 @cache
@@ -75,7 +84,7 @@ def is_number(node: ast.expr) -> bool:
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
         return any(map(is_number, node.elts))
     text = ast.unparse(node)
-    return NUMBER.fullmatch(text) is not None and text not in POLICY_LANGUAGES
+    return NUMBER.fullmatch(text) is not None and text not in (*POLICY_LANGUAGES, "OLDEST_SERVED")
 
 
 def unnamed_versions(source: str) -> Iterator[tuple[int, str]]:
@@ -132,6 +141,27 @@ def test_every_feature_is_used(module, table):
     code = "".join(source for path, source in sources().items() if path not in with_examples)
     unused = table.keys() - set(re.findall(rf"\b{module}\.(\w+)\.since", code))
     assert not unused
+
+
+def test_only_apply_and_readers_of_stored_data_know_older_versions():
+    """A node serves only from `OLDEST_SERVED` on, so any other condition on such a feature is always true."""
+    found = {
+        path
+        for path, source in sources().items()
+        for name in re.findall(r"\bfeatures\.([A-Z_\d]+)", source)
+        if not path.startswith("cluster/") and FEATURES[name].since <= OLDEST_SERVED
+    }
+    assert found == READERS_OF_OLDER_DATA
+
+
+def test_formats_md_describes_every_feature_under_its_version():
+    sections = re.split(r"(?m)^### Version (\d+)$", (ROOT / "docs/internals/formats.md").read_text())[1:]
+    described = {
+        (name, int(version))
+        for version, text in zip(sections[::2], sections[1::2], strict=True)
+        for name in re.findall(r"(?m)^\| `([A-Z_\d]+)` \|", text)
+    }
+    assert not {(name, feature.since) for name, feature in FEATURES.items()} - described
 
 
 @pytest.mark.parametrize(("table", "newest"), [(FEATURES, KNOWN.newest), (LINK_FEATURES, HSM_LINK_VERSION)])

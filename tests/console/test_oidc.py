@@ -6,9 +6,9 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from keycluster.cluster.dialling.proxy import VARIABLE, configured_proxy
 from keycluster.console.login_limit import FAILURES_MAX
 from keycluster.console.settings import OidcSettings
+from keycluster.host.dialling.proxy import VARIABLE, configured_proxy
 from tests.support.connect_proxy import connect_proxy
 from tests.support.console.provider import CLIENT_ID, running_provider, trusting_role
 from tests.support.console.site import console_site

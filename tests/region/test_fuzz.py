@@ -490,7 +490,7 @@ class PeerFuzz:
     async def _say_malformed_hello(self, garbage: Garbage, stream: ByteStream) -> None:
         body = garbage.choice.choice((garbage.mutated(self._proper_hello()[4:]), garbage.msgpack()))
         with suppress(PeerProtocolError):
-            if getattr(decode_opening(body, region=REGION, versions=KNOWN), "known_of_you", None) is not None:
+            if getattr(decode_opening(body, region=REGION), "known_of_you", None) is not None:
                 return  # Well-formed, and members are trusted: it would claim that the node was rolled back.
         self._target.answers["member: hello"] += 1
         await stream.send_all(garbage.framed(body))

@@ -1,14 +1,11 @@
 """`keycluster dev` links its regions, and operators manage links with `keycluster region link`."""
 
 import json
-import subprocess
 from urllib.request import urlopen
 
 import pytest
 
-from tests.support.ports import free_port
-from tests.support.region.dev_region import REGION_PORTS, STOP_S_MAX, dev_region
-from tests.support.released import released_python
+from tests.support.region.dev_region import dev_region
 from tests.support.waiting import wait_for
 
 EAST, WEST, NORTH = "us-east-1", "eu-west-1", "eu-north-1"
@@ -48,21 +45,3 @@ def test_operators_replace_a_link_and_dev_links_a_third_region(tmp_path):
     with dev_region(tmp_path / "dev", "--regions", f"{EAST},{WEST},{NORTH}", "--nodes", "1") as dev:
         assert list(states(dev).values()) == ["active"] * 6
         assert fingerprints[WEST] in link(dev, EAST, "list").stdout
-
-
-@pytest.mark.nightly
-def test_peer_of_release_0_2_0_gets_one_clear_line(tmp_path):
-    old = tmp_path / "old"
-    command = [released_python("0.2.0"), "-m", "keycluster", "dev", "--dir", old, "--nodes", "1", "--regions", WEST]
-    with subprocess.Popen([*command, "--port-base", str(free_port(REGION_PORTS))]) as process:
-        try:
-            with dev_region(tmp_path / "dev", "--regions", f"{EAST},{WEST}", "--nodes", "1") as dev:
-                wait_for((old / "endpoints.json").exists)
-                offer = dev.command("region", "link", "offer", EAST, "--account", ACCOUNT, "--dir", str(old))
-                assert (offer.returncode, "0.3.0" in offer.stderr) == (1, True), offer.stderr
-                [node] = json.loads((old / "endpoints.json").read_text())["regions"][WEST]["nodes"]
-                link(dev, EAST, "update", WEST, "--address", node["native"])
-                wait_for(lambda: "may run a release before 0.3.0" in dev.operate("status").stderr)
-        finally:
-            process.terminate()
-            process.wait(STOP_S_MAX)

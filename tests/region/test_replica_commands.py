@@ -7,20 +7,13 @@ from uuid import UUID
 
 import pytest
 
-from keycluster import KeyClient, SyncKeyClient, Tag, errors
-from keycluster.cli.backup.confirm_restore import _send_one
+from keycluster import SyncKeyClient, Tag, errors
 from keycluster.client.endpoints import read_endpoints
-from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.node.api.aws import request_id_of
-from keycluster.node.audit_tools.replay.effects import Step
-from keycluster.node.audit_tools.replay.plan import Status, Task
 from tests.support.node.audit_tools.checking.small_trail import records_in
-from tests.support.ports import free_port
-from tests.support.processes import ServerProcess
 from tests.support.region.cli_shell import CommandLine
-from tests.support.region.dev_region import REGION_PORTS, DevRegion, dev_region
+from tests.support.region.dev_region import dev_region
 from tests.support.region.machines import Machines
-from tests.support.released import released_python
 from tests.support.waiting import wait_for
 
 HOME, OTHER = "on-prem-1", "frankfurt"
@@ -66,27 +59,12 @@ def replicas(client, key):
 
 
 @pytest.fixture
-def pair(request, tmp_path, capfd, monkeypatch):
-    release, folder = getattr(request, "param", None), tmp_path / "dev"
-    other = OTHER if release is None else "eu-west-1"
-    options = ("--regions", f"{HOME},{other}", "--nodes", "1")
+def pair(tmp_path, capfd, monkeypatch):
     with ExitStack() as stack:
-        if release is None:
-            dev = stack.enter_context(dev_region(folder, *options))
-        else:
-            dev, program = DevRegion(folder), (released_python(release), "-m", "keycluster")
-            options += ("--dir", folder, "--port-base", str(free_port(2 * REGION_PORTS)))
-            stack.callback(ServerProcess("dev", *options, log=tmp_path / "dev.log", program=program).stop)
-            wait_for(dev.dev_endpoints_file.exists)
-            dev.endpoints_file.write_text(dev.dev_endpoints_file.read_text())
-        yield Pair(dev, other, CommandLine(dev, tmp_path, capfd, monkeypatch), stack)
+        dev = stack.enter_context(dev_region(tmp_path / "dev", "--regions", f"{HOME},{OTHER}", "--nodes", "1"))
+        yield Pair(dev, OTHER, CommandLine(dev, tmp_path, capfd, monkeypatch), stack)
 
 
-RELEASED = pytest.param("0.3.0", marks=pytest.mark.nightly)
-
-
-@pytest.mark.timeout(400)  # The release may have to be installed.
-@pytest.mark.parametrize("pair", [None, RELEASED], indirect=True)
 def test_commands_name_their_keys_first_and_a_dry_run_changes_nothing(pair):
     other, kept, doomed, alone = pair.other, pair.replicated_key(), pair.replicated_key(), pair.create_key()
     pair.home.schedule_key_deletion(key_id=doomed)
@@ -264,15 +242,6 @@ def test_a_replay_repeats_a_drop_unless_the_region_was_readmitted(pair, tmp_path
     pair.home.deliver_audit_records()
     with replayed_home(pair, tmp_path, request) as restored:
         assert (replicas(restored, dropped), replicas(restored, readmitted)) == ([], [OTHER])
-
-
-@pytest.mark.timeout(400)
-@pytest.mark.parametrize("pair", [RELEASED], indirect=True)
-async def test_a_release_that_cannot_replay_a_drop_leaves_it_to_the_operator(pair):
-    task = Task(Step(Revocation.DROP_REPLICA, "mrk-" + "0" * 32, pair.other), "event", Status.TO_REPLAY)
-    async with KeyClient.from_endpoints(pair.dev.endpoints_file, region=HOME) as client:
-        await _send_one(client, task, dry_run=True, seconds_max=30)
-    assert (task.status, "key drop-replica" in task.note) == (Status.NOT_REPLAYED, True)
 
 
 def test_the_aws_api_returns_the_request_id_that_is_sent_to_the_other_region(pair):

@@ -1,7 +1,4 @@
-"""Rolling upgrades from each released version to the current code: no call fails, and all replicas stay identical.
-
-At the small size the tests share the releases among them, so that each release is upgraded at least once.
-"""
+"""Rolling upgrades from the previous release to the current code: no call fails, and all replicas stay identical."""
 
 import gzip
 import json
@@ -11,18 +8,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from keycluster.cluster.versions import FIXES, KNOWN
-from tests.support.full import FULL
+from keycluster.cluster.versions import FIXES, KNOWN, OLDEST_SERVED
 from tests.support.node.identity.seals import key_file_seal
 from tests.support.region.upgrade_region import WAIT_S_MAX, Load, Release, UpgradeRegion, loaded, succeeded
 
 NODES = ("a1", "b1", "c1")
-VERSIONS = {release: version for version, release in enumerate(Release, 1) if release is not Release.TODAYS}
-"""The newest region version that each release knows."""
-LAST_RELEASE = max(VERSIONS, key=VERSIONS.get)
-OF_OLDER_VERSIONS = [release for release, version in VERSIONS.items() if version < KNOWN.newest]
-"""The releases from which an upgrade raises the region version."""
-WITH_TRAILS = [release for release in VERSIONS if release is not Release.FIRST]
 INSTALLED_S_MAX = 600  # Whichever test comes first installs the released version.
 
 
@@ -42,9 +32,9 @@ async def let_each_lead(region: UpgradeRegion, loads: list[Load]) -> None:
             await load.until_next_story()
 
 
-async def let_others_join_and_leave(region: UpgradeRegion, released: Release) -> None:
+async def let_others_join_and_leave(region: UpgradeRegion) -> None:
     """Nodes of either release can join and leave during an upgrade, under a leader of either release."""
-    for leader, name, release in (("a1", "d1", Release.TODAYS), ("c1", "e1", released)):
+    for leader, name, release in (("a1", "d1", Release.TODAYS), ("c1", "e1", Release.PREVIOUS)):
         await region.lead(leader)
         token = region.token(release, name)
         region.configure(name)
@@ -56,11 +46,11 @@ async def let_others_join_and_leave(region: UpgradeRegion, released: Release) ->
 @pytest.mark.timeout(INSTALLED_S_MAX + 300)
 async def test_rolling_upgrade_from_the_last_release(region: UpgradeRegion) -> None:
     """Each release follows a leader of the other, and the upgraded nodes decrypt what the release encrypted."""
-    await region.found(LAST_RELEASE, *NODES)
+    await region.found(Release.PREVIOUS, *NODES)
     async with region.client() as client:
         key = (await client.create_key()).key_metadata.key_id
         ciphertext = (await client.encrypt(key_id=key, plaintext=b"before the upgrade")).ciphertext_blob
-    async with loaded(region, LAST_RELEASE) as loads:
+    async with loaded(region) as loads:
         for upgraded, leader in (("c1", "a1"), ("b1", "c1"), ("a1", "b1")):
             await region.upgrade(upgraded)
             await region.lead(leader)
@@ -74,25 +64,24 @@ async def test_rolling_upgrade_from_the_last_release(region: UpgradeRegion) -> N
     region.stop(*NODES)
 
 
-@pytest.mark.parametrize("released", VERSIONS if FULL else [Release.FIRST, LAST_RELEASE])
 @pytest.mark.timeout(INSTALLED_S_MAX + 400)
 @pytest.mark.nightly
-async def test_upgraded_under_load(region: UpgradeRegion, released: Release) -> None:
+async def test_upgraded_under_load(region: UpgradeRegion) -> None:
     """Every node leads in each mix of releases, and members get snapshots from leaders of the other release."""
-    await region.found(released, *NODES)
-    async with loaded(region, released) as loads:
+    await region.found(Release.PREVIOUS, *NODES)
+    async with loaded(region) as loads:
         await region.catch_up_by_snapshot("c1", Release.TODAYS, leader="a1")
         await let_each_lead(region, loads)
-        await region.catch_up_by_snapshot("b1", released, leader="c1")
-        await let_others_join_and_leave(region, released)
+        await region.catch_up_by_snapshot("b1", Release.PREVIOUS, leader="c1")
+        await let_others_join_and_leave(region)
     await region.assert_equal_states()
-    async with loaded(region, released) as loads:
+    async with loaded(region) as loads:
         await region.upgrade("b1")
         await let_each_lead(region, loads)
-        await region.catch_up_by_snapshot("a1", released, leader="b1")
+        await region.catch_up_by_snapshot("a1", Release.PREVIOUS, leader="b1")
         await region.catch_up_by_snapshot("c1", Release.TODAYS, leader="a1")
     await region.assert_equal_states()
-    async with loaded(region, released) as loads:
+    async with loaded(region) as loads:
         await region.upgrade("a1")
         await region.until_status("a1", lambda status: status.version == KNOWN.newest)
         await let_each_lead(region, loads)
@@ -100,16 +89,15 @@ async def test_upgraded_under_load(region: UpgradeRegion, released: Release) -> 
     region.stop(*NODES)
 
 
-@pytest.mark.parametrize("released", OF_OLDER_VERSIONS if FULL else OF_OLDER_VERSIONS[-1:])
 @pytest.mark.timeout(INSTALLED_S_MAX + 300)
 @pytest.mark.nightly
-async def test_older_releases_are_kept_out_once_the_version_rose(region: UpgradeRegion, released: Release) -> None:
+async def test_older_releases_are_kept_out_once_the_version_rose(region: UpgradeRegion) -> None:
     """The region's version rises when its last node is upgraded. After that an older release can't start, return or
     join, and reports why. The current code can take its place."""
-    await region.found(released, *NODES)
-    old, new = VERSIONS[released], KNOWN.newest
-    await region.until_status("a1", lambda status: (status.version or 1) == old)
-    early_token = region.token(released, "d1")
+    await region.found(Release.PREVIOUS, *NODES)
+    old, new = OLDEST_SERVED, KNOWN.newest
+    await region.until_status("a1", lambda status: status.version == old)
+    early_token = region.token(Release.PREVIOUS, "d1")
     for name in ("a1", "c1"):
         await region.upgrade(name)
     await region.lead("a1")
@@ -123,24 +111,24 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
     await region.lead("a1")
     await region.until_status("a1", lambda status: status.version == new)
     region.kill("c1")
-    region.assert_turned_away("c1", released, f"version {new}")
+    region.assert_turned_away("c1", Release.PREVIOUS, f"version {new}")
     region.start("c1", Release.TODAYS)
     await region.until_serves("c1")
 
     for name, token in (("d1", early_token), ("e1", region.token(Release.TODAYS, "e1"))):
         region.configure(name)
-        refused = region.run(released, "node", "join", *region.config(name), given=token)
+        refused = region.run(Release.PREVIOUS, "node", "join", *region.config(name), given=token)
         assert refused.returncode == 1
         assert "version" in refused.stderr
         assert len(refused.stderr.splitlines()) == 1
         await region.join(name, Release.TODAYS, token)
 
     # b1 has the version change in its log, and e1 got it in a snapshot.
-    reason = "written by another version" if released is Release.FIRST else f"in version {new}"
+    reason = f"in version {new}"
     for name in ("b1", "e1"):
         region.stop(name)
         before = region.content(name)
-        region.assert_turned_away(name, released, reason)
+        region.assert_turned_away(name, Release.PREVIOUS, reason)
         assert region.content(name) == before
         region.start(name, Release.TODAYS)
         await region.until_serves(name)
@@ -148,14 +136,13 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
     region.stop(*region.runs)
 
 
-@pytest.mark.parametrize("released", WITH_TRAILS if FULL else WITH_TRAILS[:-1])
 @pytest.mark.timeout(INSTALLED_S_MAX + 300)
 @pytest.mark.nightly
-async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegion, released: Release) -> None:
+async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegion) -> None:
     """The trail verifies against heads from before, during and after. An earlier session works until revoked."""
     trail, heads = str(region.folder / "trail"), []
     region.settings = f'[audit]\nobjects = "{trail}"\ndeliver_seconds = 1\ndigest_seconds = 2\n'
-    await region.found(released, *NODES)
+    await region.found(Release.PREVIOUS, *NODES)
     user, session = str(region.folder / "user.json"), str(region.folder / "session.json")
     for command in (
         "user create alice",
@@ -163,8 +150,8 @@ async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegio
         "role create reader --trusts user/alice",
         f"assume-role reader --endpoints {user} --save {session}",
     ):
-        succeeded(region.run(released, "iam", *command.split()))
-    async with loaded(region, released) as loads:
+        succeeded(region.run(Release.PREVIOUS, "iam", *command.split()))
+    async with loaded(region) as loads:
         for name in (*NODES, None):
             for load in loads:
                 await load.until_next_story()
@@ -192,8 +179,7 @@ async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegio
 async def test_a_held_upgrade_is_rolled_back_and_then_finalised(region: UpgradeRegion) -> None:
     """No call fails, and the last release reads all that was written during the hold: stores, sealed files,
     undelivered audit records, the trail and a backup."""
-    released = OF_OLDER_VERSIONS[-1]
-    held, trail = VERSIONS[released], region.folder / "trail"
+    held, trail = OLDEST_SERVED, region.folder / "trail"
     region.settings = f'[audit]\nobjects = "{trail}"\ndigest_seconds = 2\n[serve]\nprocesses = 1\n'
 
     async def run(release: Release, command: str) -> str:
@@ -203,7 +189,7 @@ async def test_a_held_upgrade_is_rolled_back_and_then_finalised(region: UpgradeR
         for name in NODES:
             assert (await region.until_status(name, lambda status: status.serving)).version == held
             region.hold(name, hold)
-            if (name, release) == ("a1", released):
+            if (name, release) == ("a1", Release.PREVIOUS):
                 region.kill(name)  # Leaves its audit records to the older release.
             else:
                 region.stop(name)
@@ -212,9 +198,9 @@ async def test_a_held_upgrade_is_rolled_back_and_then_finalised(region: UpgradeR
         for load in loads:
             await load.until_next_story()
 
-    await region.found(released, *NODES)
-    await run(released, "recovery-key create --shares 1/1 --shares-to shares")
-    async with loaded(region, released) as loads:
+    await region.found(Release.PREVIOUS, *NODES)
+    await run(Release.PREVIOUS, "recovery-key create --shares 1/1 --shares-to shares")
+    async with loaded(region) as loads:
         await restart_all(Release.TODAYS, held)
         await let_each_lead(region, loads)
         await region.lead("a1")
@@ -229,19 +215,19 @@ async def test_a_held_upgrade_is_rolled_back_and_then_finalised(region: UpgradeR
             "seal change --config a1/node.toml --add spare.toml --remove key-file",
         ):
             await run(Release.TODAYS, command)
-        for release in (released, Release.TODAYS):
+        for release in (Release.PREVIOUS, Release.TODAYS):
             warnings = region.run(release, "status").stderr
             assert f"held in version {held} by hold_version on a1, b1, c1" in warnings
-            assert all(fix in warnings for fix in FIXES[KNOWN.newest])
+            assert all(fix in warnings for fix in FIXES)
 
-        await restart_all(released, None)
-        await run(released, "iam whoami --endpoints session.json")
-        assert "alias/held" in await run(released, "key list")
-        await run(released, "backup verify held.backup --decrypt --shares-file shares/share-1.txt")
+        await restart_all(Release.PREVIOUS, None)
+        await run(Release.PREVIOUS, "iam whoami --endpoints session.json")
+        assert "alias/held" in await run(Release.PREVIOUS, "key list")
+        await run(Release.PREVIOUS, "backup verify held.backup --decrypt --shares-file shares/share-1.txt")
 
         await restart_all(Release.TODAYS, held)
-        (region.folder / "head").write_text(await run(released, "audit head"))
-        await run(released, f"audit verify {trail} --head head")
+        (region.folder / "head").write_text(await run(Release.PREVIOUS, "audit head"))
+        await run(Release.PREVIOUS, f"audit verify {trail} --head head")
         await restart_all(Release.TODAYS, None)
         await region.until_status("a1", lambda status: status.version == KNOWN.newest)
     await region.assert_equal_states()

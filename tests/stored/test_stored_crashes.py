@@ -12,14 +12,17 @@ pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of t
 KILLED = recordings("killed-*")
 
 
-@pytest.mark.parametrize("name", KILLED)
-async def test_every_surviving_node_has_every_acknowledged_write(name, tmp_path):
+@pytest.mark.parametrize(
+    ("name", "started"), [*((name, ()) for name in KILLED), ("killed-lagging-0.2.0", ("b1", "c1"))], ids=str
+)
+async def test_every_surviving_node_has_every_acknowledged_write(name, started, tmp_path):
+    """c1 lags. Data from before the previous release is served as soon as a majority has started."""
     with runnable(KILLED[name], tmp_path) as region:
         acknowledged = acknowledged_by(region)
         assert 0 < len(acknowledged.disabled) < len(acknowledged.ciphertexts)
-        region.start()
+        region.start(*started)
         await region.serve()
-        for node in region.names:
+        for node in started or region.names:
             async with KeyClient(region.endpoints(node), timeout=TIMEOUT_S) as client:
                 for key, blob in acknowledged.ciphertexts.items():
                     if key in acknowledged.disabled:

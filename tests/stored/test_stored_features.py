@@ -16,11 +16,9 @@ from keycluster import KeyClient
 from keycluster.client.endpoints import read_endpoints
 from keycluster.node.config import load_config
 from keycluster.simulations.torture.records import read_journals
-from tests.support.released import released_python
 from tests.support.stored.access import USERS, access_of, check_replicated_keys, check_rights
 from tests.support.stored.contents import check_description, check_use
 from tests.support.stored.features import (
-    MESSAGE,
     TIMEOUT_S,
     UNDELIVERED_CONTEXT,
     check_key_kinds,
@@ -28,7 +26,6 @@ from tests.support.stored.features import (
     check_kmip,
     check_permissions,
     check_stored_application_key,
-    client_of,
     features_of,
 )
 from tests.support.stored.stored_region import (
@@ -125,53 +122,6 @@ def check_application_keys(region: StoredRegion) -> None:
     region.run(*hsm, "key", "generate", "tls", "--type", "p-256", *user)
     request = region.run(*hsm, "key", "csr", "tls", "--subject-name", "CN=example.com", *user)
     assert x509.load_pem_x509_csr(request.encode()).is_signature_valid
-
-
-@pytest.mark.nightly
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("region", ["three-nodes-0.2.0"], indirect=True)
-async def test_hsm_cluster_is_upgraded_member_by_member_without_a_failed_call(region: StoredRegion) -> None:
-    old, features, calls = StoredRegion(region.folder, released_python("0.2.0")), features_of(region), 0
-
-    async def decrypt_forever() -> None:
-        nonlocal calls
-        async with client_of(region.endpoints(), features.root.access_key_id, features.root.secret) as root:
-            while True:
-                assert (await root.decrypt(ciphertext_blob=features.in_hsm.output)).plaintext == MESSAGE
-                calls += 1
-                await trio.sleep(0.02)
-
-    def until_all_serve() -> None:
-        command = [sys.executable, *KEYCLUSTER, "hsm", "status", *OFFICER]
-        wait_for(lambda: subprocess.run(command, cwd=region.folder, capture_output=True, check=False).returncode == 0)
-
-    def upgrade() -> None:
-        for config in region.hsm_configs:
-            with pytest.raises(AssertionError, match=f"{config.stem}.* must first run release 0.3.0"):
-                region.run(*KEYCLUSTER, "hsm", "enable-applications", *OFFICER)
-            with pytest.raises(AssertionError, match=r"must first run release 0\.3\.0"):
-                region.run(*KEYCLUSTER, "hsm", "user", "create", "web", *OFFICER)
-            old.end(config.stem)
-            region.start_hsm(config)
-            until_all_serve()
-        check_application_keys(region)
-        check_kmip(region)
-
-    try:
-        for config in region.hsm_configs:
-            old.start_hsm(config)
-        region.start()
-        await region.serve()
-        for name in region.names:
-            await check_key_store(region.endpoints(name), features)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(decrypt_forever)
-            await trio.to_thread.run_sync(upgrade)
-            nursery.cancel_scope.cancel()
-    finally:
-        old.end()
-    assert calls > 0
-    print(f"\n{calls:,} Decrypt calls through the custom key store during the upgrade: none failed")
 
 
 def test_trail_verifies_and_is_searched(region: StoredRegion) -> None:

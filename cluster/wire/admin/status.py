@@ -102,7 +102,7 @@ class BackupStatus(Shape, frozen=True, kw_only=True):
     """The recovery key's id. Absent if the region has none."""
     recovery_key_created: UnixSeconds | None = None
     records_backups: bool
-    """Whether the region records its backups. False below region version 3, where `last_backup` is unknown."""
+    """Always true. Clients of release 0.6.0 read it."""
     last_backup: UnixSeconds | None = None
     """The time of the state in the newest verified backup for this recovery key. Absent if there is none."""
     archive: ArchiveStatus | None = None

@@ -74,7 +74,7 @@ class OptionalLists:
     async def read(self, name: str, listing: Awaitable[list[T]]) -> list[T]:
         try:
             return await listing
-        except (keycluster.errors.AccessDeniedException, keycluster.errors.UnknownOperationException) as refusal:
+        except keycluster.errors.AccessDeniedException as refusal:
             self.errors[name] = refusal.code
             return []
 

@@ -123,7 +123,7 @@ class BucketDestination:
         try:
             key = self._ask(self._files.encryption_key, name)
             is_own = key is not None and self._is_own_key(key)
-        except CommandFailed as failure:  # The credentials may be write-only, or the nodes of an older release.
+        except CommandFailed as failure:  # The credentials may be write-only.
             unchecked = "whether the store encrypts the backup with one of this region's keys"
             print(f"warning: not checked: {unchecked} ({printable(failure.message)})", file=sys.stderr)
             return
@@ -197,7 +197,7 @@ def keep_backups(
     """Takes one backup. With `every`, keeps running and takes one whenever the newest is that old.
 
     The schedule survives a restart, because it is derived from the stored backups. `origin` fetches the region's
-    identity, or None from an older release. `record` reports a stored backup to the region.
+    identity. `record` reports a stored backup to the region.
     """
     while True:
         try:

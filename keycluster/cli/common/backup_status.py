@@ -12,11 +12,9 @@ if TYPE_CHECKING:
 
 HSM_NOTE: Final = "material in HSMs is in no region backup"
 
-_UNTIL_UPGRADED: Final = "unknown until all nodes are upgraded"
-
 
 def backup_summary(status: "NodeStatusResponse | None") -> dict[str, Any] | None:
-    """Returns the backup status for --json, or None if no node responded or the node runs an older release."""
+    """Returns the backup status for --json, or None if no node responded."""
     if status is None or status.backups is None:
         return None
     return {
@@ -61,7 +59,7 @@ def backup_lines(status: "NodeStatusResponse") -> list[str]:
         if backups.last_backup is not None:
             lines.append(f"last verified backup: {_dated(status, backups.last_backup)}")
         elif not backups.is_archived:
-            lines.append(f"last verified backup: {'none' if backups.records_backups else _UNTIL_UPGRADED}")
+            lines.append("last verified backup: none")
     if backups.archive is not None:
         lines += _archive_lines(status, backups.archive)
     return [*lines, f"not backed up: {_exposure_text(status, backups)}"]
@@ -87,9 +85,7 @@ def _archive_lines(status: "NodeStatusResponse", archive: "ArchiveStatus") -> li
 
 def _exposure_text(status: "NodeStatusResponse", backups: "BackupStatus") -> str:
     exposure = backups.exposure
-    if exposure is None or not backups.records_backups:
-        return _UNTIL_UPGRADED
-    if exposure.keys is None or exposure.materials is None:
+    if exposure is None or exposure.keys is None or exposure.materials is None:
         return f"unknown, {printable(status.node_id)} is still counting its keys"
     counts = f"{counted(exposure.keys, 'key')}, {counted(exposure.materials, 'key material')}"
     age = age_s(status, exposure.oldest)

@@ -19,9 +19,8 @@ from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.environment import Environment, FolderInUse
 from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.store.errors import StoreError
-from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
-from keycluster.cluster.versions import FIRST
+from keycluster.host.text import read_text
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.config import NodeConfig
 from keycluster.node.identity.access_keys import (
@@ -90,7 +89,6 @@ def init_region(
             access_key=access_key,
             environment=environment,
             recovery=recovery,
-            version_min=max((body.since for body in first_commands), default=FIRST),
             first_commands=lambda _: first_commands,
         )
 

@@ -6,7 +6,7 @@ from enum import Enum
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from keycluster.cluster.text import read_text
+from keycluster.host.text import read_text
 
 TEXT_BYTES_MAX: Final = 1 << 20
 """The size limit for a file to be recognised as one of Keycluster's text files."""

@@ -64,8 +64,8 @@ NOT_DURABLE_TEXT: Final = (
     "after removing those that are lost"
 )
 REGIONS_TEXT: Final = (
-    "regions with a connected store learn of this within seconds. If a store is disconnected or FAILED, or a region or "
-    "member runs release 0.2.0, run `keycluster hsm register` again"
+    "regions with a connected store learn of this within seconds. If a store is disconnected or FAILED, run "
+    "`keycluster hsm register` again"
 )
 
 EARLIER_ATTEMPT_TEXT: Final = (

@@ -99,8 +99,3 @@ async def related_keys(
         include_single_copies=single_copies or None,
     )
     return [key async for page in pages for key in page.keys]
-
-
-def is_listed(key: "RelatedKeyEntry") -> bool:
-    """Whether the key lists the related region. Release 0.3.0 omits the field, and returns only such keys."""
-    return key.is_listed is not False

@@ -20,7 +20,7 @@ from keycluster.client import errors
 from keycluster.client.endpoints import Endpoints, read_endpoints
 from keycluster.client.key_client import KeyClient
 from keycluster.client.related_keys import related_key
-from keycluster.cluster.dialling.resolver import RESOLVER, Addresses
+from keycluster.host.dialling.resolver import RESOLVER, Addresses
 from keycluster.node.seals.programs import HelperRequest, HelperResponse, serve_helper
 from keycluster.node.seals.sealing import SealError, SealUnavailable
 from keycluster.node.system.hardening import harden

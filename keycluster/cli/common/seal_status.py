@@ -6,8 +6,6 @@ from typing import Any
 
 def untested_lines(nodes: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     for node in nodes:
-        if node["reachable"] and not node["seals"]:
-            yield f"seals of {node['id']} are untested: older release"
         for seal in node["seals"]:
             if seal["state"] == "untested":
                 yield f"seal {seal['name']} of {node['id']} is untested: {seal['reason']}"

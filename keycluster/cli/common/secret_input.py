@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 from keycluster.cli.common.files import open_source
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cluster.text import read_text
+from keycluster.host.text import read_text
 from keycluster.node.seals.sealing import PASSPHRASE_BYTES_MAX
 
 

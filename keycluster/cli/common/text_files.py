@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cluster.text import read_text
+from keycluster.host.text import read_text
 
 BYTES_MAX: Final = 1 << 20
 STANDARD_INPUT: Final = "standard input"

@@ -16,7 +16,7 @@ from cryptography.x509.oid import NameOID
 
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.dev.settings import FILE_NAME, DevSettings
-from keycluster.cluster.text import read_text
+from keycluster.host.text import read_text
 from keycluster.node.identity.pki import AuthorityName, authority_name
 from keycluster.node.storage.data_directory import holds_node
 from keycluster.node.system.environment import RealDisk

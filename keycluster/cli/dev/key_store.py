@@ -60,7 +60,7 @@ async def _find(client: KeyClient, officer: Officer) -> CustomKeyStoresListEntry
 
 async def _connect_new(client: KeyClient, officer: Officer, environment: Environment) -> None:
     """Creates and connects the store, resuming an interrupted earlier run."""
-    await _register(client, officer, environment)
+    await tell_region(client, officer.tenant, officer.members, environment)
     attempts = 0
     while True:
         store = await _find(client, officer)
@@ -77,20 +77,6 @@ async def _connect_new(client: KeyClient, officer: Officer, environment: Environ
             await client.disconnect_custom_key_store(custom_key_store_id=store.custom_key_store_id)
         else:
             await trio.sleep(LOOK_AGAIN_S)
-
-
-async def _register(client: KeyClient, officer: Officer, environment: Environment) -> None:
-    """Registers the cluster. Retries, because a new region rejects this until it has raised its version."""
-    deadline = trio.current_time() + USABLE_S_MAX
-    while True:
-        try:
-            await tell_region(client, officer.tenant, officer.members, environment)
-        except errors.UnsupportedOperationException:
-            if trio.current_time() > deadline:
-                raise
-            await trio.sleep(TRY_AGAIN_S)
-        else:
-            return
 
 
 async def _create(client: KeyClient, officer: Officer, environment: Environment) -> None:

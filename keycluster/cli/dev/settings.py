@@ -17,8 +17,8 @@ from keycluster.cli.common.endpoints_file import write_private
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.region_names import REGION_NAME, REGION_NAME_RULE
 from keycluster.cluster.schema.region.members import MemberRole
-from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
+from keycluster.host.text import read_text
 from keycluster.node.config import DEV_SETTINGS, PROCESSES_MAX
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm

@@ -26,7 +26,6 @@ from keycluster.client.hsm.client import INCOMPLETE_TEXT, HsmClient, HsmUnavaila
 from keycluster.client.hsm.credentials import CredentialsError, read_credentials
 from keycluster.client.hsm.signing import sign_digest, sign_request
 from keycluster.client.hsm.wrapping import wrap_key
-from keycluster.cluster.text import read_text
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_allowed_mechanisms import allowed_mechanisms, mechanism_name, possible_mechanisms
@@ -40,6 +39,7 @@ from keycluster.cluster.wire.hsm_applications import (
 )
 from keycluster.cluster.wire.hsm_attributes import is_destroyable
 from keycluster.cluster.wire.hsm_mechanisms import HMAC_KEY_BYTES, Hash, KeyType, Usage, possible_usage
+from keycluster.host.text import read_text
 from keycluster.node.hsm.applications.checks import key_type_of
 
 ID_BYTES: Final = 16

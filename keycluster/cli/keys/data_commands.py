@@ -194,7 +194,7 @@ def _read_input(options: argparse.Namespace, limit: int) -> bytes:
 
 def _read_ciphertext(options: argparse.Namespace) -> bytes:
     """The ciphertext in Base64, or in the JSON that --json and AWS's tools print."""
-    from keycluster.cluster.text import read_text
+    from keycluster.host.text import read_text
 
     content = _read_input(options, CIPHERTEXT_BYTES_MAX)
     try:

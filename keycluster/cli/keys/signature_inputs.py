@@ -14,7 +14,7 @@ from typing import BinaryIO, Final, NamedTuple
 
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.key_specs import DIGEST, EXTERNAL_MU, RAW
-from keycluster.cluster.text import read_text
+from keycluster.host.text import read_text
 
 MESSAGE_BYTES_MAX: Final = 4096
 PIECE_BYTES: Final = 1 << 20

@@ -19,11 +19,11 @@ import anyio
 import anyio.to_thread
 
 from keycluster import Endpoints
-from keycluster.cluster.dialling.signing import signed_headers
-from keycluster.cluster.dialling.trust import trusting
 from keycluster.cluster.schema.region.public_address import host_and_port
 from keycluster.cluster.wire.nodes import NODE_HEADER, PROBE_USER_AGENT, PublicAddress
 from keycluster.health.region import AddressTest, RegionHealth
+from keycluster.host.dialling.signing import signed_headers
+from keycluster.host.dialling.trust import trusting
 
 REQUEST_S_MAX: Final = 5.0
 ATTEMPTS_PER_NODE: Final = 2

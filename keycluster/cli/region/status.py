@@ -249,7 +249,7 @@ def _release(node: Mapping[str, Any]) -> str:
 
 
 def _processes(servers: Sequence[Mapping[str, Any]]) -> str:
-    """Formats the number of ready request servers. An older release doesn't report them."""
+    """Formats the number of ready request servers."""
     ready = sum(server["state"] == "ready" for server in servers)
     return "-" if not servers else str(ready) if ready == len(servers) else f"{ready} of {len(servers)}"
 

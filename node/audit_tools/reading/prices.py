@@ -25,7 +25,7 @@ from msgspec import Struct
 
 from keycluster.cluster.schema.operation import Service
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.cluster.text import read_text
+from keycluster.host.text import read_text
 from keycluster.node.audit.record import REFUSALS
 from keycluster.node.audit_tools.reading.call_counts import NO_OPERATION
 from keycluster.node.audit_tools.reading.filters import NeverMatches, operations_named

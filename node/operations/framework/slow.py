@@ -14,6 +14,7 @@ from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.crypto.key_pairs import PrivateKey
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.key_specs import Family, KeySpec
+from keycluster.cluster.rerun import RerunHandler
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.invocation import Invocation
 
@@ -37,7 +38,7 @@ class Cost(Enum):
     """Evaluates the caller's own policies. That needs no permission, so it must not fill the queue of `ANALYSIS`."""
 
 
-class NotComputedYet(Exception):
+class NotComputedYet(RerunHandler):
     """Asks the dispatcher to run `work`, store its result as `Invocation.computed[name]`, and rerun the handler."""
 
     def __init__(self, name: Hashable, cost: Cost, work: Callable[[Helpers], Awaitable[Any]]) -> None:
@@ -47,7 +48,7 @@ class NotComputedYet(Exception):
         self.work = work
 
 
-class SliceDone(Exception):
+class SliceDone(RerunHandler):
     """Asks the dispatcher to let the event loop turn, and then to rerun the handler.
 
     A long read raises this after each slice of its work, and keeps its progress in `Invocation.computed`. The state may

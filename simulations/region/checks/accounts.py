@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from keycluster.cluster import features
 from keycluster.cluster.schema.keys.grants import load_key_grants
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
@@ -20,7 +19,7 @@ CHECKER: Final = "accounts"
 def look_at_accounts(state: StateReader, found: Callable[[str, str], None]) -> None:
     """Compares each account's usage row with the rows that it owns. Skips rows that the region hasn't counted yet."""
     region = load_region(state)
-    if region is None or region.version < features.ACCOUNT_QUOTAS.since:
+    if region is None:
         return
     keys, size = Counter[AccountId](), Counter[AccountId]()
     after: bytes | None = None

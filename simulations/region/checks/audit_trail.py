@@ -6,12 +6,10 @@ end, all records up to that number must exist in the node's spool or in delivere
 
 import gzip
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from math import inf
 from typing import Any, Final
 
 import msgspec
 
-from keycluster.cluster import features
 from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, CommandMalformed, Outcome, decode_payload
@@ -42,8 +40,6 @@ class AuditWatch:
         """The command name of each applied write, by event id."""
         self._lossy: set[str] = set()
         """Nodes whose disks have lost data."""
-        self._before: set[str] = set()
-        """Event ids of writes that were applied before the region kept a journal."""
 
     def started(self, node: SimNode, server: RequestServer) -> None:
         """Instruments a newly started request server to observe its responses."""
@@ -97,11 +93,8 @@ class AuditWatch:
         for account, number in noted:
             self._left[(*place, account)] = max(number, self._left.get((*place, account), 0))
 
-    def applied(self, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], *, version: int) -> None:
-        """Records the writes among entries that a node has applied. `version` is the node's region version
-        afterwards."""
-        rises = [entry.index for entry in entries if entry.kind is EntryKind.VERSION]
-        since = inf if version < features.AUDIT_JOURNAL.since else max(rises, default=0)
+    def applied(self, entries: Sequence[Entry], outcomes: Sequence[Outcome | None]) -> None:
+        """Records the writes among entries that a node has applied."""
         for entry, outcome in zip(entries, outcomes, strict=True):
             if entry.kind is not EntryKind.COMMAND or outcome is None or outcome.error_code is not None:
                 continue
@@ -118,10 +111,7 @@ class AuditWatch:
             event = _text(event_of(caller.requester, command.request_id) if has_id else event_at(entry.index))
             if outcome.receipt is not None:
                 event = _text(outcome.receipt.event)
-            if entry.index < since:
-                self._before.add(event)
-            elif event not in self._before:
-                self._changes[event] = type(command.body).__name__
+            self._changes[event] = type(command.body).__name__
 
     def intact(self, nodes: Iterable[SimNode]) -> Collection[str]:
         """Returns the names of the `nodes` whose disks have never lost synced data."""

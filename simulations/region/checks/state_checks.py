@@ -20,16 +20,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, cast
 
-from keycluster.cluster import features
 from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.leases.messages import DIGEST_MAC_BYTES
 from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.schema.commands import Outcome
-from keycluster.cluster.schema.records import StateReader, Table
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberRole, load_members
-from keycluster.cluster.schema.region.records import region_version
-from keycluster.cluster.schema.region.rotation import generation_row
-from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId, Term
+from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.processes.consensus_proxy import ConsensusProxy
 from keycluster.node.processes.shared_memory import SERVE_UNTIL
@@ -57,7 +54,7 @@ LOG_BYTES_MAX = 1 << 30  # Large enough for the whole log.
 
 _LEADERS, _ENTRIES, _DIGESTS = "leaders", "entries", "digests"
 _SETTLED, _ENDINGS, _LOG = "settled", "endings", "log"
-_PROTOCOL, _WRAPS = "protocol", "wraps"
+_PROTOCOL = "protocol"
 _MALFORMED = "SerializationException"
 
 
@@ -149,12 +146,6 @@ class StateChecks:
         check_schedule(state, self.found)
         self.audit.look(self.nodes.values(), objects, state)
 
-    def _look_at_wraps(self, state: StateReader) -> None:
-        """Checks that the upgrade deleted version 1's wrapped domain keys, before a rotation deletes them anyway."""
-        wraps = len(state.scan(Table.WRAPS, prefix=generation_row(FIRST_GENERATION), limit=len(self.nodes)))
-        if region_version(state) >= features.HYBRID_WRAPS.since and wraps:
-            self.found(_WRAPS, f"all nodes are upgraded, and the state still has {wraps} wrapped domain keys")
-
     # The `NodeWatch` interface
 
     def started(self, node: SimNode) -> None:
@@ -189,10 +180,7 @@ class StateChecks:
         self.on_rows(node, touched)
         self.key_stores.applied(entries, outcomes)
         if node.running is not None:
-            state = node.running.member.stores.state.view
-            self.audit.applied(entries, outcomes, version=region_version(state))
-            if any(table == Table.REGION for table, _ in touched):
-                self._look_at_wraps(state)
+            self.audit.applied(entries, outcomes)
         self.secrecy.learn_rows(node, touched)
         for entry in entries:
             fact = _fact_of(entry)

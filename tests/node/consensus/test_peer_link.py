@@ -54,7 +54,7 @@ def test_garbage_is_a_protocol_error(body: bytes) -> None:
     with contextlib.suppress(PeerProtocolError):
         decode_messages(body)
     with contextlib.suppress(PeerProtocolError):
-        decode_opening(body, region="us-east-1", versions=KNOWN)
+        decode_opening(body, region="us-east-1")
 
 
 @given(st.data())
@@ -74,7 +74,7 @@ def test_opening_round_trip() -> None:
         Hello(KNOWN, "us-east-1", NodeId("n1"), None, TIMING),
         Rejection("removed"),
     ):
-        assert decode_opening(body_of(encode_opening(opening)), region="us-east-1", versions=KNOWN) == opening
+        assert decode_opening(body_of(encode_opening(opening)), region="us-east-1") == opening
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_opening_round_trip() -> None:
 def test_opening_of_another_version_or_region_is_refused(hello: Hello) -> None:
     """Nodes of two regions, or of two protocols, don't talk by accident."""
     with pytest.raises(PeerProtocolError):
-        decode_opening(body_of(encode_opening(hello)), region="us-east-1", versions=KNOWN)
+        decode_opening(body_of(encode_opening(hello)), region="us-east-1")
 
 
 @given(st.tuples(*[st.integers(1, 4)] * 4))
@@ -106,6 +106,6 @@ def test_both_ends_agree_on_the_newest_version_that_both_speak(drawn: tuple[int,
 def test_a_newer_hello_may_have_more_members() -> None:
     """A node of this release greets one of the next."""
     newer = msgspec.msgpack.encode([1, [1, 2], "us-east-1", "n2", None, [1, 2], None, "something new"])
-    assert decode_opening(newer, region="us-east-1", versions=KNOWN) == Hello(
+    assert decode_opening(newer, region="us-east-1") == Hello(
         Versions(1, 2), "us-east-1", NodeId("n2"), None, LeaseTiming(1, 2)
     )

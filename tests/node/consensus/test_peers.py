@@ -175,7 +175,7 @@ def hello(node: str, *, region: str = REGION, versions: Versions = KNOWN) -> byt
 
 async def answer_of(stream: ByteStream) -> Opening | None:
     body = await FrameReader(stream).read()
-    return None if body is None else decode_opening(body, region=REGION, versions=KNOWN)
+    return None if body is None else decode_opening(body, region=REGION)
 
 
 async def is_closed(stream: ByteStream) -> bool:

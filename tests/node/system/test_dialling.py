@@ -16,10 +16,10 @@ from keycluster.client.endpoints import Endpoints, NodeAddress
 from keycluster.client.errors import NodeNotTrusted, NodesUnreachable
 from keycluster.client.hsm.connection import Connection, ConnectionLost
 from keycluster.client.transport import SecureStream, StreamBroken
-from keycluster.cluster.dialling import resolver
-from keycluster.cluster.dialling.proxy import VARIABLE, ProxyMalformed, configured_proxy
-from keycluster.cluster.dialling.resolver import RESOLVER, excluding_lookups
 from keycluster.cluster.environment import DialError
+from keycluster.host.dialling import resolver
+from keycluster.host.dialling.proxy import VARIABLE, ProxyMalformed, configured_proxy
+from keycluster.host.dialling.resolver import RESOLVER, excluding_lookups
 from keycluster.node.startup import addresses as startup_addresses
 from keycluster.node.system.environment import RealDisk
 from keycluster.node.system.known_addresses import FILE_NAME, keep_addresses, load_addresses

@@ -25,7 +25,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from keycluster import BotocoreChain, SyncKeyClient, errors, read_endpoints
-from keycluster.cluster.dialling.resolver import RESOLVER
+from keycluster.host.dialling.resolver import RESOLVER
 
 ENDPOINTS = read_endpoints(sys.argv[2])
 client = SyncKeyClient(ENDPOINTS, timeout=30)

@@ -1,11 +1,11 @@
 """A load on a region that is being upgraded. Each release's interpreter runs this program, and so uses its own client:
 
-    PYTHON tests/support/region/upgrade_load.py ENDPOINTS [--iam]
+    PYTHON tests/support/region/upgrade_load.py ENDPOINTS
 
 It runs *stories*: a key is created, updated, disabled and nearly deleted, each step at a different node. Every write is
 then retried at the other nodes with its original request id, which must return the original response and change
-nothing. Meanwhile, calls that any node may serve run continuously. With `--iam`, which needs region version 3, further
-stories create and rename users, start sessions, and use multi-Region keys.
+nothing. Meanwhile, calls that any node may serve run continuously. Further stories create and rename users, start
+sessions, and use multi-Region keys.
 
 After each story it prints the cumulative results as a line of JSON (`Report`). At the end of standard input it finishes
 its current work and exits.
@@ -321,15 +321,14 @@ def connect(endpoints: Endpoints) -> KeyClient:
     return KeyClient(endpoints, surroundings=dataclasses.replace(REAL, new_request_id=next_request_id))
 
 
-async def run(endpoints_file: str, *options: str) -> None:
+async def run(endpoints_file: str) -> None:
     endpoints = read_endpoints(endpoints_file)
     report, ending = Report(), trio.Event()
     async with connect(endpoints) as client, trio.open_nursery() as nursery:
         caller = Caller(client, sorted(address.node for address in endpoints.nodes), report)
         nursery.start_soon(tell_stories, caller, ending)
         nursery.start_soon(work_anywhere, caller, ending)
-        if "--iam" in options:
-            nursery.start_soon(tell_iam_stories, caller, endpoints, ending)
+        nursery.start_soon(tell_iam_stories, caller, endpoints, ending)
         async with trio.lowlevel.FdStream(os.dup(sys.stdin.fileno())) as standard_input:
             while await standard_input.receive_some():
                 pass

@@ -35,22 +35,10 @@ ENTRIES_MISSED = KEPT_LONGEST + 64
 ROWS_MAX = 1_000_000
 ENTRIES_BYTES_MAX = 1 << 30
 HERE = Path(__file__).parent
-BEFORE_0_4 = {
-    ("region", "init"): "init",
-    ("node", "create-token"): "token",
-    ("node", "join"): "join",
-    ("node", "remove"): "remove",
-}
-"""How releases before 0.4.0 spell commands."""
 
 
 class Release(StrEnum):
-    FIRST = "0.1.0"
-    SECOND = "0.2.0"
-    THIRD = "0.3.0"
-    FOURTH = "0.4.0"
-    FIFTH = "0.5.0"
-    SIXTH = "0.6.0"
+    PREVIOUS = "0.6.0"
     TODAYS = "today's"
 
     @property
@@ -118,8 +106,6 @@ class UpgradeRegion:
 
     def run(self, release: Release, *words: str, given: str = "") -> subprocess.CompletedProcess[str]:
         """Runs a command to completion."""
-        if release in (Release.FIRST, Release.SECOND, Release.THIRD) and words[:2] in BEFORE_0_4:
-            words = (BEFORE_0_4[words[:2]], *words[2:])
         return subprocess.run(
             [release.python, "-m", "keycluster", *words],
             input=given,
@@ -304,13 +290,13 @@ class UpgradeRegion:
 class Load:
     """`upgrade_load.py`, run by a release."""
 
-    def __init__(self, region: UpgradeRegion, release: Release, output: Path, *options: str) -> None:
+    def __init__(self, region: UpgradeRegion, release: Release, output: Path) -> None:
         self.release = release
         self._region = region
         self._output = output
         with output.open("xb") as written:
             self._process = subprocess.Popen(
-                [release.python, HERE / "upgrade_load.py", region.endpoints, *options],
+                [release.python, HERE / "upgrade_load.py", region.endpoints],
                 stdin=subprocess.PIPE,
                 stdout=written,
                 stderr=written,
@@ -346,11 +332,9 @@ class Load:
 
 
 @asynccontextmanager
-async def loaded(region: UpgradeRegion, released: Release) -> AsyncIterator[list[Load]]:
+async def loaded(region: UpgradeRegion) -> AsyncIterator[list[Load]]:
     """Runs clients of both releases during the block, and asserts that none of their calls fails."""
-    releases = (released, Release.TODAYS)
-    options = () if released in (Release.FIRST, Release.SECOND) else ("--iam",)
-    loads = [Load(region, release, region.folder / f"load-{time.monotonic_ns()}", *options) for release in releases]
+    loads = [Load(region, release, region.folder / f"load-{time.monotonic_ns()}") for release in Release]
     try:
         yield loads
         reports = {load.release.value: load.finish() for load in loads}

@@ -85,7 +85,7 @@ def _is_own_key(plan: Plan, environment: Environment, key: str) -> bool | None:
         return False if plan.goal is Goal.CREATE else None  # A new region has no keys yet.
     with suppress(JoinFailed):  # An interrupted join has used the token.
         preview = trio.run(partial(preview_region, plan.token, node=plan.config.node, key=key, environment=environment))
-        return None if preview is None else preview.has_key
+        return preview.has_key
     return None
 
 

@@ -190,11 +190,6 @@ def _preview(options: argparse.Namespace, token: JoinToken, environment: Environ
         raise CommandFailed(str(error), status=2) from None
     except JoinFailed as error:
         raise join_failure(error) from None
-    if preview is None:
-        raise CommandFailed(
-            "the region can't tell a new node its settings before it is in version 4",
-            hint=f"finish its upgrade, or adapt another node's configuration as {options.config}, and run this again",
-        )
     if options.node not in (None, preview.node):
         raise CommandFailed(f"a node {node} is or was a member, and names are never reused", hint="omit --node")
     az = options.az or preview.az

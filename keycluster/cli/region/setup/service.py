@@ -13,8 +13,8 @@ from typing import Final
 
 from keycluster.cli.common.installation import CONFIG, DATA, SYSTEM_PATH, template, unit_word
 from keycluster.cli.common.output import CommandFailed, printable
-from keycluster.cluster.dialling import proxy
 from keycluster.cluster.environment import ROUTE, Disk
+from keycluster.host.dialling import proxy
 from keycluster.node.config import NodeConfig
 from keycluster.node.daemon.service_variables import replace_environment
 from keycluster.node.daemon.users import Identity

@@ -4,7 +4,6 @@ from typing import Final
 
 import msgspec
 
-from keycluster.cluster.schema.commands import check_version
 from keycluster.cluster.schema.multi_region.links import (
     AcceptRegionLink,
     ConfirmRegionLink,
@@ -71,7 +70,6 @@ def offer_response(region: str, node: NodeContext) -> admin.OfferRegionLinkRespo
 
 def accept_command(request: admin.AcceptRegionLinkRequest, node: NodeContext) -> AcceptRegionLink:
     own, region = node.region_record, request.peer_region
-    check_version(RemoveRegionLink(region), own.version)  # Comes first: an older region has no id to compare.
     check_not_own_fingerprint(own, load_link(node.consensus.view, region), request.fingerprint)
     peer, verified = read_offer(request.offer, own=own, peer_region=region, expected_fingerprint=request.fingerprint)
     return AcceptRegionLink(region, verified, peer, _addresses(request.addresses or ()))

@@ -1,10 +1,8 @@
 """Warnings of `keycluster status` about stored policies."""
 
-from collections.abc import Sequence
 from typing import Final
 
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.state_machine.policy_checks import PolicyFindingRecord
 from keycluster.cluster.state_machine.policy_review import is_partly_reviewed, policy_findings
 
 NAMED_MAX: Final = 50
@@ -12,10 +10,7 @@ NAMED_MAX: Final = 50
 
 def policy_warnings(state: StateReader) -> tuple[str, ...]:
     """Returns a warning for each stored policy that is over the step budget, and for each unsafe trust policy."""
-    return finding_warnings(policy_findings(state, limit=NAMED_MAX + 1), is_partial=is_partly_reviewed(state))
-
-
-def finding_warnings(findings: Sequence[PolicyFindingRecord], *, is_partial: bool) -> tuple[str, ...]:
+    findings, is_partial = policy_findings(state, limit=NAMED_MAX + 1), is_partly_reviewed(state)
     warnings = []
     for one in findings[:NAMED_MAX]:
         if one.is_over_budget:

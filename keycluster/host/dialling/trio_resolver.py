@@ -5,7 +5,7 @@ from typing import Any
 
 import trio
 
-from keycluster.cluster.dialling.resolver import RESOLVER
+from keycluster.host.dialling.resolver import RESOLVER
 
 
 def use_resolver() -> None:

@@ -20,8 +20,8 @@ from typing import Final, Protocol
 import msgspec
 
 from keycluster.cluster.backoff import Backoff
-from keycluster.cluster.dialling.clock import monotonic
-from keycluster.cluster.dialling.threads import start_helper
+from keycluster.host.dialling.clock import monotonic
+from keycluster.host.dialling.threads import start_helper
 
 LOOKUP_S_MAX: Final = 30.0
 """Enough for glibc, which tries up to three name servers twice, for 5 s each."""

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from keycluster.cluster.text import place_of, read_text
+from keycluster.host.text import place_of, read_text
 
 TEXT = 'region = "Zürich"\nrole = "voter"\n'
 

@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from keycluster.cluster.dialling.trust import trusting
 from keycluster.cluster.environment import TlsIdentity
+from keycluster.host.dialling.trust import trusting
 from keycluster.node.system.tls_contexts import server_context
 
 HOST = "login.example"

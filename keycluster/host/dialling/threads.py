@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from keycluster.cluster.dialling.clock import monotonic
+from keycluster.host.dialling.clock import monotonic
 
 T = TypeVar("T")
 
