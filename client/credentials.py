@@ -23,6 +23,7 @@ from keycluster.client.errors import CredentialsUnavailable, KmsError, NodesUnre
 from keycluster.client.redaction import SecretText, hides_locals
 from keycluster.cluster.backoff import Backoff
 from keycluster.host.dialling.threads import start_helper
+from keycluster.host.files import FileTooLong, read_file
 from keycluster.host.text import read_text
 
 if TYPE_CHECKING:
@@ -223,15 +224,13 @@ class WebIdentity(CredentialProvider):
     @hides_locals
     def _read_token(self) -> str:
         try:
-            with Path(self.token_file).open("rb") as file:
-                content = file.read(TOKEN_FILE_BYTES_MAX + 1)
-            token = read_text(content).strip()
+            token = read_text(read_file(self.token_file, TOKEN_FILE_BYTES_MAX)).strip()
+        except (ValueError, FileTooLong):
+            token = ""
         except OSError as error:
             raise CredentialsUnavailable(f"the token file {self.token_file} can't be read: {error.strerror}") from None
-        except ValueError:
-            token = ""
         # Checked here, so that a private key that is named by mistake doesn't leave the machine.
-        if len(content) > TOKEN_FILE_BYTES_MAX or not re.fullmatch(r"[\w=-]{1,20000}(\.[\w=-]{0,20000}){2}", token):
+        if not re.fullmatch(r"[\w=-]{1,20000}(\.[\w=-]{0,20000}){2}", token):
             raise CredentialsUnavailable(f"{self.token_file} holds no JSON Web Token of up to 20,000 characters")
         return SecretText(token)
 

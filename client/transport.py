@@ -7,14 +7,13 @@ and one writes. Only the writer sends, including OpenSSL's own messages (key upd
 import contextlib
 import socket
 import ssl
-from pathlib import Path
 
 import anyio
 from anyio.abc import SocketAttribute, SocketStream
 
 from keycluster.client.errors import NodeNotTrusted
 from keycluster.host.dialling.resolver import RESOLVER
-from keycluster.host.text import read_text
+from keycluster.host.dialling.trust import load_authorities
 
 SOCKET_READ_BYTES = 65_536
 NEXT_ADDRESS_SECONDS = 0.25  # RFC 8305, 5.
@@ -25,18 +24,11 @@ class StreamBroken(Exception):
     """The connection is unusable. The message gives the reason."""
 
 
-def client_context(ca_file: str | None) -> ssl.SSLContext:
+def client_context(ca_file: str) -> ssl.SSLContext:
     """Creates a context that accepts only TLS 1.3, and only certificates from the region's client CA."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Checks certificate and host name.
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    try:
-        context.load_verify_locations(cafile=ca_file)
-    except ssl.SSLError as unreadable:  # OpenSSL doesn't read UTF-16.
-        try:
-            pem = read_text(Path(ca_file or "").read_bytes())
-            context.load_verify_locations(cadata=pem.encode("ascii", "ignore").decode())
-        except ValueError:
-            raise unreadable from None
+    load_authorities(context, ca_file)
     return context
 
 

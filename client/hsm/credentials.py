@@ -4,10 +4,7 @@ The file is TOML. OpenSSL skips the text around PEM blocks, so `ssl` loads the c
 from this file, and the key is never copied to a temporary file.
 """
 
-import binascii
-import json
 import ssl
-import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import sha256
@@ -19,9 +16,13 @@ from msgspec import Struct
 
 from keycluster.client.redaction import hides_locals
 from keycluster.cluster.types import NodeId
+from keycluster.host.files import read_file
+from keycluster.host.text import read_text
+from keycluster.host.toml_text import parse_toml
 
 FORMAT: Final = 1
 FILE_BYTES_MAX: Final = 65_536
+_HEAD: Final = "# Credentials for a Keycluster HSM cluster. Keep this file secret: it contains a private key.\n"
 
 
 class CredentialsError(Exception):
@@ -63,13 +64,12 @@ class HsmCredentials:
 def read_credentials(path: Path) -> HsmCredentials:
     """Reads a file that `keycluster hsm user credentials` wrote. Raises `CredentialsError`."""
     try:
-        with path.open("rb") as file:
-            content = file.read(FILE_BYTES_MAX)
+        content = read_file(path, FILE_BYTES_MAX)
     except OSError as error:
         raise CredentialsError(f"{path} can't be read: {error.strerror}") from None
     try:
-        found = msgspec.convert(tomllib.loads(content.decode()), _File)
-    except (ValueError, RecursionError, msgspec.ValidationError):
+        found = msgspec.convert(parse_toml(read_text(content)), _File)
+    except (ValueError, msgspec.ValidationError):
         raise CredentialsError(
             f"{path} is not an HSM credentials file: `keycluster hsm user credentials` writes one"
         ) from None
@@ -92,20 +92,12 @@ def encode_credentials(
     *, cluster_id: str, user: str, certificate: str, private_key: str, ca: str, members: Sequence[MemberAddress]
 ) -> bytes:
     """Returns the content of a credentials file. `certificate`, `private_key` and `ca` are PEM."""
-    lines = [
-        "# Credentials for a Keycluster HSM cluster. Keep this file secret: it contains a private key.",
-        f"format = {FORMAT}",
-        f"cluster_id = {json.dumps(cluster_id)}",
-        f"user = {json.dumps(user)}",
-    ]
-    # OpenSSL takes the first certificate in the file as the client's own.
-    for name, pem in (("certificate", certificate), ("private_key", private_key), ("ca", ca)):
-        lines.append(f'{name} = """\n{pem.strip()}\n"""')
-    for member in members:
-        lines += [
-            "\n[[members]]",
-            f"node = {json.dumps(member.node)}",
-            f"address = {json.dumps(member.address)}",
-            f'identity_key = "{binascii.b2a_base64(member.identity_key, newline=False).decode()}"',
-        ]
-    return "\n".join([*lines, ""]).encode()
+    import tomlkit  # noqa: PLC0415  # Applications only read this file.
+
+    # OpenSSL takes the first certificate in the file as the client's own, and needs each block to start a line.
+    blocks = {
+        name: tomlkit.string(f"\n{pem.strip()}\n", multiline=True, escape=False)
+        for name, pem in (("certificate", certificate), ("private_key", private_key), ("ca", ca))
+    }
+    table = {"format": FORMAT, "cluster_id": cluster_id, "user": user, **blocks}
+    return (_HEAD + tomlkit.dumps(table | {"members": msgspec.to_builtins(list(members))})).encode()

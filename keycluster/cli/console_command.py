@@ -158,8 +158,10 @@ def _regions(path: Path, only: str | None) -> "tuple[RegionAddress, ...]":
 def _check_ca(path: Path) -> None:
     import ssl
 
+    from keycluster.host.dialling.trust import trusting
+
     try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(path)
+        trusting(file=path)
     except OSError as error:
         why = "the file contains no certificate" if isinstance(error, ssl.SSLError) else error.strerror
         raise CommandFailed(f"{path}: {why}") from None

@@ -205,8 +205,8 @@ async def _assume_role(region: RegionAddress, *, role: str, token: str, session_
 
 def _node_trust(region: RegionAddress) -> ssl.SSLContext:
     """Trusts the CAs of the region, its public address and the system: an AWS endpoint may use any of them."""
-    context = trusting()
-    context.load_verify_locations(region.ca_file, cadata=region.ca_certificates or None)
+    context = trusting(file=region.ca_file, certificates=region.ca_certificates)
+    context.load_default_certs()
     return context
 
 

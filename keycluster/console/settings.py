@@ -10,7 +10,8 @@ import msgspec
 from keycluster.client.endpoints import NodeAddress, split_address
 from keycluster.cluster.types import NodeId
 from keycluster.host.dialling.proxy import Proxy
-from keycluster.host.text import read_text
+from keycluster.host.files import read_file
+from keycluster.host.json_text import parse_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +105,7 @@ class _EndpointsFile(msgspec.Struct):
 
 def read_regions(path: Path) -> tuple[RegionAddress, ...]:
     """Reads the addresses in an endpoints file, which needn't contain credentials. Raises OSError and ValueError."""
-    content = msgspec.json.decode(read_text(path.read_bytes()), type=_EndpointsFile)
+    content = parse_json(read_file(path), _EndpointsFile)
     if not content.regions or not all(region.nodes for region in content.regions.values()):
         raise ValueError("the file must list a region, and each region a node")
     beside = path.parent / content.ca_file

@@ -5,35 +5,28 @@ rejected, because nothing in it says which code page it is.
 """
 
 import json
-import re
 import unicodedata
-from typing import Final
-
-_BYTE: Final = re.compile(r" \(byte (\d+)\)$")
 
 
-def read_text(content: bytes) -> str:
-    """Decodes a file, normalising line endings and dropping a byte order mark. Raises `ValueError` with the cause."""
-    if not content.strip():
+def read_text(content: bytes, *, lenient: bool = False) -> str:
+    """Decodes a file, normalising line endings and dropping a byte order mark. Raises `ValueError` with the cause.
+
+    `lenient` accepts any content, and replaces invalid bytes with U+FFFD. It suits text of which only the ASCII
+    characters matter, such as PEM with a note in a legacy code page.
+    """
+    if not lenient and not content.strip():
         raise ValueError("it is empty")
-    encoding = json.detect_encoding(content)  # By the byte order mark, or by the positions of zero bytes.
     try:
-        text = content.decode(encoding)
+        text = content.decode(json.detect_encoding(content), "replace" if lenient else "strict")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} is neither UTF-8 nor UTF-16: save the file as UTF-8") from None
     return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def place_of(error: str, text: str) -> str:
-    """Rewrites a JSON decoder's error message to name the line and character instead of the byte offset."""
-    found = _BYTE.search(error)
-    if found is None:
-        return error
-    before = text.encode()[: int(found[1])].decode(errors="ignore")
-    following = text[len(before) : len(before) + 1]
-    character = f" at {name_of(following)}" if following.strip() else ""
-    return f"{error[: found.start()]} in line {before.count(chr(10)) + 1}{character}"
+def line_feed_rest(line: bytes) -> bytes:
+    """Returns the bytes that a line from `readline` lacks: in little-endian UTF-16, half of its line feed."""
+    return b"\0" if read_text(line + b"\0", lenient=True).endswith("\n") else b""
 
 
 def name_of(character: str) -> str:

@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from keycluster.host.dialling.trust import trusting
+from keycluster.host.files import read_file
+from keycluster.host.text import read_text
 from keycluster.kubernetes.errors import SetupError
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -67,7 +69,8 @@ class KubernetesApi:
         return Record(path, resource, dict(resource.get("data", {})))
 
     def _credential(self, name: str) -> str:
-        return (self._credentials / name).read_text().strip()  # Read each time: the kubelet replaces the token.
+        # Read each time: the kubelet replaces the token.
+        return read_text(read_file(self._credentials / name), lenient=True).strip()
 
     def _request(self, method: str, path: str, body: object = None) -> dict[str, Any]:
         tls = trusting(file=self._credentials / "ca.crt")

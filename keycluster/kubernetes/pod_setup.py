@@ -33,6 +33,8 @@ from keycluster.cluster.schema.region.members import MemberState
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.custody import CLAIM_BYTES
+from keycluster.host.files import read_file
+from keycluster.host.json_text import parse_json
 from keycluster.host.text import read_text
 from keycluster.kubernetes.api_client import ApiError, KubernetesApi, Record
 from keycluster.kubernetes.errors import SetupError
@@ -143,10 +145,10 @@ class PodSetup:
     def _configure(self) -> NodeConfig:
         """Writes the node's configuration and key file to the runtime directory."""
         identity = self._identity()
-        template = Template(read_text(Path(self._settings.template).read_bytes()))
+        template = Template(read_text(read_file(self._settings.template)))
         content = template.safe_substitute(NODE=identity.node, AZ=identity.az, POD=self._pod).encode()
         if self._settings.seal_key is not None:
-            self._environment.disk.replace(self._runtime / "seal.key", Path(self._settings.seal_key).read_bytes())
+            self._environment.disk.replace(self._runtime / "seal.key", read_file(self._settings.seal_key))
         self._environment.disk.replace(self._runtime / "node.toml", content)
         config = parse_config(content, folder=self._runtime)
         if config.data != self._volume / "data":
@@ -219,7 +221,7 @@ class PodSetup:
         if not has_node or not ca_file.exists():
             raise NotYet("`keycluster region restore` hasn't finished")
         time.sleep(COMMAND_EXIT_S)
-        self._secrets.publish(self._secrets.read(), _read_json(path, dict[str, Any]), ca_file.read_text())
+        self._secrets.publish(self._secrets.read(), _read_json(path, dict[str, Any]), read_text(read_file(ca_file)))
         path.unlink()
         ca_file.unlink()
         log.info("operator credentials stored", secret=self._secrets.operator_name)
@@ -273,6 +275,6 @@ class PodSetup:
 
 def _read_json(path: Path, kind: type[T]) -> T:
     try:
-        return msgspec.json.decode(read_text(path.read_bytes()), type=kind)
-    except (msgspec.MsgspecError, ValueError) as error:
+        return parse_json(read_file(path), kind)
+    except ValueError as error:
         raise SetupError(f"{path}: {error}") from None

@@ -32,7 +32,7 @@ from msgspec import UNSET, Struct, UnsetType
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.settings.device import DeviceConfig, DeviceTable, checked_device, device_lines
+from keycluster.node.settings.device import DeviceConfig, DeviceTable, checked_device, device_table
 from keycluster.node.settings.listeners import (
     METRICS_CONNECTIONS_MAX,
     ListenerConfig,
@@ -40,9 +40,18 @@ from keycluster.node.settings.listeners import (
     MetricsConfig,
     checked_listener,
     checked_metrics,
+    listener_table,
+    metrics_table,
 )
-from keycluster.node.settings.seals import VARIABLE, SealConfig, SealTable, checked_seal, seal_lines
-from keycluster.node.settings.toml_file import ConfigError, read_toml, refuse_unknown_names, toml_line
+from keycluster.node.settings.seals import VARIABLE, SealConfig, SealTable, checked_seal, seal_tables
+from keycluster.node.settings.toml_file import (
+    ConfigError,
+    load_toml,
+    read_toml,
+    refuse_unknown_names,
+    toml_table,
+    write_toml,
+)
 from keycluster.node.settings.values import NAME, NAME_TEXT, check_name, checked_path, one_of
 
 LINK_CONNECTIONS_MAX: Final = 1_024
@@ -167,11 +176,7 @@ HSM_TABLES: Final[dict[str, type[Struct]]] = {
 def load_hsm_config(path: Path) -> HsmConfig:
     """Reads and validates the file. Relative paths are resolved against its directory. Raises `ConfigError`."""
     try:
-        content = path.read_bytes()
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}") from None
-    try:
-        return parse_hsm_config(content, folder=path.absolute().parent)
+        return hsm_config_of(load_toml(path), folder=path.absolute().parent)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
 
@@ -193,28 +198,26 @@ def hsm_config_of(table: dict[str, Any], *, folder: Path) -> HsmConfig:
 
 def write_hsm_config(config: HsmConfig) -> str:
     """Serialises `config` as TOML; the inverse of `parse_hsm_config`."""
-    lines = [toml_line("node", config.node), toml_line("az", config.az), toml_line("data", str(config.data))]
-    lines += seal_lines(config.seal)
-    lines += ["\n[token]\n", toml_line("kind", config.token.kind.value), toml_line("label", config.token.label)]
-    if config.token.module is not None:
-        lines.append(toml_line("module", str(config.token.module)))
-    if config.token.variables:
-        lines += ["\n[token.variables]\n", *(toml_line(name, value) for name, value in config.token.variables)]
-    if config.device is not None:
-        lines += device_lines(config.device)
-    for name, server in (("link", config.link), ("kmip", config.kmip)):
-        if server is not None:
-            lines += [f"\n[{name}]\n", toml_line("listen", server.listen), toml_line("advertised", server.advertised)]
-            lines.append(toml_line("connections_max", server.connections_max))
-    if config.kmip is not None:
-        lines.append(toml_line("active_keys_of", config.active_keys_of))
-    if config.metrics is not None:
-        lines += ["\n[metrics]\n", toml_line("listen", config.metrics.listen), toml_line("tls", config.metrics.tls)]
-        lines.append(toml_line("connections_max", config.metrics.connections_max))
-    lines += ["\n[limits]\n", toml_line("uses_per_second", config.uses_per_second)]
-    if config.cut_off_seconds:
-        lines.append(toml_line("cut_off_seconds", config.cut_off_seconds))
-    return "".join([*lines, toml_line("log_bytes", config.log_bytes)])
+    token = config.token
+    table = toml_table(
+        node=config.node,
+        az=config.az,
+        data=config.data,
+        seal=seal_tables(config.seal),
+        token=toml_table(
+            kind=token.kind.value, label=token.label, module=token.module, variables=dict(token.variables) or None
+        ),
+        device=config.device and device_table(config.device),
+        link=listener_table(config.link),
+        kmip=config.kmip and listener_table(config.kmip, active_keys_of=config.active_keys_of),
+        metrics=config.metrics and metrics_table(config.metrics),
+        limits=toml_table(
+            uses_per_second=config.uses_per_second,
+            cut_off_seconds=config.cut_off_seconds or None,
+            log_bytes=config.log_bytes,
+        ),
+    )
+    return write_toml(table)
 
 
 def _checked(file: _File, folder: Path) -> HsmConfig:

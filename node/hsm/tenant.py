@@ -322,7 +322,7 @@ def read_known(folder: Path, *, disk: Disk) -> KnownCluster:
         return KnownCluster(
             str(found["cluster_id"]), members, logs, tuple(map(_member_of, found.get("unconfirmed", ())))
         )
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise TenantMissing(f"{folder / MEMBERS_NAME} is malformed") from None
 
 

@@ -43,7 +43,8 @@ from keycluster.cluster.environment import (
     present,
 )
 from keycluster.host.dialling.signing import signed_headers
-from keycluster.host.dialling.trust import trusting
+from keycluster.host.dialling.trust import load_authorities, trusting
+from keycluster.host.files import read_file
 from keycluster.host.text import read_text
 from keycluster.node.object_stores.s3_route import choose_route
 
@@ -247,7 +248,7 @@ def _open_http(bucket: Bucket, environment: Mapping[str, str]) -> OpenerDirector
             with suppress(OSError):
                 context.load_verify_locations(file)
     if bundle := environment.get("AWS_CA_BUNDLE"):
-        context.load_verify_locations(cadata=read_text(Path(bundle).read_bytes()).encode("ascii", "ignore").decode())
+        load_authorities(context, bundle)
     config = _settings(bucket, environment)
     route = choose_route(bucket, config.get("endpoint"), config["region"], os.environ)
     for handler in (HTTPHandler(), route.https_handler(context), UnknownHandler()):
@@ -272,7 +273,7 @@ def _open_store(bucket: Bucket, environment: Mapping[str, str], request_s_max: f
     credentials = {name: config.pop(name, None) for name in ("access_key_id", "secret_access_key", "token")}
     try:
         if authorities := environment.get("AWS_CA_BUNDLE"):
-            client_options["root_certificate"] = read_text(Path(authorities).read_bytes()).encode()
+            client_options["root_certificate"] = read_text(read_file(authorities)).encode()
         return S3Store(
             bucket.name,
             prefix=bucket.prefix or None,

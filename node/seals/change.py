@@ -14,7 +14,6 @@ A change must not cost the node a way to restart. So a kept seal has to open its
 the new configuration or all new seals, slots are only added. A later `--sync` of the stopped node drops the others.
 """
 
-import re
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import cache
@@ -24,6 +23,7 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.environment import Disk, Entropy
+from keycluster.host.files import read_file
 from keycluster.host.text import read_text
 from keycluster.node.seals import control
 from keycluster.node.seals.devices import rejected_pin_file
@@ -50,13 +50,9 @@ from keycluster.node.seals.slots import (
 )
 from keycluster.node.seals.source import HasSeal, InRegion, owner_of, unenrolled
 from keycluster.node.seals.volatile import is_volatile, volatile_file
-from keycluster.node.settings.seals import SealConfig, SealKind, SealTable, checked_seal, settings_of
-from keycluster.node.settings.toml_file import ConfigError, read_toml, toml_line
+from keycluster.node.settings.seals import SealConfig, SealKind, SealTable, checked_seal, seal_table
+from keycluster.node.settings.toml_file import CONFIG_BYTES_MAX, ConfigError, read_toml
 
-_HEADER: Final = r"^[ \t]*\[\[?[ \t]*seal[ \t]*\]\]?"
-_SEAL_TABLE: Final = re.compile(rf"{_HEADER}(.*\n)((?:(?![ \t]*\[(?![ \t]*seal[ \t]*\.)).*\n)*)", re.MULTILINE)
-"""Matches a seal's table with its subtables. The groups are the rest of the header's line, and the following lines."""
-_SETTING: Final = re.compile(r"^[ \t]*[^#\s].*\n", re.MULTILINE)
 _SAME_PASSPHRASE: Final = "the new passphrase is the same as the current one"  # noqa: S105
 
 
@@ -148,7 +144,7 @@ def change_running(
     renewed = _renewed_by_default(wanted) if renewed is None else renewed
     with control.connect(config.data):  # Fails before a key file is created or a passphrase is read.
         pass
-    old_text = config_file.read_bytes()
+    old_text = read_file(config_file, CONFIG_BYTES_MAX)
     text = old_text if wanted == config.seal else _text_with(wanted, config, config_file, disk)
 
     # If its only key file is lost, the node can't restart, but still has its secrets in memory. Enrolling the same path
@@ -187,7 +183,7 @@ def change_running(
     request = control.Prepare(seal, text, bytes(path), b"", invoked_by)
     with control.prepared(request, config.data, disk, config.seal, wanted) as node:
         # `text` was derived from `old_text`, so writing it would discard an edit made since.
-        if path.read_bytes() != old_text:
+        if read_file(path, CONFIG_BYTES_MAX) != old_text:
             raise SealError(f"{config_file} was edited meanwhile: run the command again")
         # Once the node has discarded `node.resealed`, the new configuration would name seals that open nothing.
         if _is_abandoned(seal, config, disk):
@@ -202,7 +198,7 @@ def change_running(
             raise SealError(f"{config_file} can't be written: {error.strerror}; edit it, and use --sync") from None
         finally:
             # The node may have given up between the check above and the write. It then needs the old seals to restart.
-            if old_text != text == path.read_bytes() and _is_abandoned(seal, config, disk):
+            if old_text != text == read_file(path, CONFIG_BYTES_MAX) and _is_abandoned(seal, config, disk):
                 disk.replace(path, old_text)
     return True
 
@@ -306,28 +302,15 @@ def seals_in(table: dict[str, object], *, folder: Path, data: Path) -> SealConfi
 
 def _text_with(wanted: SealConfig, config: HasSeal, file: Path, disk: Disk) -> bytes:
     """Returns the configuration file's content with the wanted seals. Comments and other settings stay unchanged."""
-    header = "[[seal]]" if wanted.spares else "[seal]"
-    present = list(config.seal.each)
-    added = "\n".join(
-        f"{header}\n{''.join(toml_line(*setting) for setting in settings_of(seal))}"
-        for seal in wanted.each
-        if seal not in present
-    )
+    from keycluster.node.seals.seal_tables import edit_seals  # noqa: PLC0415  # A running node doesn't load tomlkit.
 
-    def rewrite(found: re.Match[str]) -> str:
-        is_kept = present.pop(0) in wanted.each
-        end = max((line.end() for line in _SETTING.finditer(found[2])), default=0)
-        settings, rest = found[2][:end], found[2][end:]
-        here = "" if present else added
-        if is_kept:
-            return f"{header}{found[1]}{settings}" + (f"\n{here}" if here else "") + rest
-        return here + _SETTING.sub("", settings) + (rest if here else rest.removeprefix("\n"))
-
-    with suppress(ConfigError, ValueError, IndexError):
+    kept = [seal in wanted.each for seal in config.seal.each]
+    added = [seal_table(seal) for seal in wanted.each if seal not in config.seal.each]
+    with suppress(ConfigError, ValueError):
         text = read_text(disk.read(file) or b"").removesuffix("\n") + "\n"
-        content = _SEAL_TABLE.sub(rewrite, text).encode()
+        content = edit_seals(text, kept=kept, added=added).encode()
         before, after = read_toml(text.encode()), read_toml(content)
         is_rest_unchanged = before | {"seal": None} == after | {"seal": None}
         if is_rest_unchanged and seals_in(after, folder=file.absolute().parent, data=config.data) == wanted:
             return content
-    raise SealError(f"{file}: can't update the seal's settings; use a [seal] table with one setting per line")
+    raise SealError(f"{file}: can't update the seal's settings; give each seal one [seal] or [[seal]] table")

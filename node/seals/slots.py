@@ -11,7 +11,6 @@ The slots are part of the file's AAD. A change that drops a slot draws a new sec
 file, even together with an earlier one. All functions block.
 """
 
-import codecs
 import hashlib
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -386,11 +385,9 @@ def _candidate_keys(seal: SealConfig, slot: Slot, owner: SealOwner, passphrase: 
 
 
 def decoded_passphrase(line: bytes) -> bytes:
-    """Returns the line in UTF-8 without a BOM, or unchanged if it has no BOM or can't be decoded."""
-    if not line.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return line
+    """Returns the line in UTF-8 without a BOM, or unchanged if it can't be decoded."""
     # The line was cut at the byte 0x0A, which in big-endian UTF-16 leaves the first half of the line feed.
-    whole = line[:-1] if line.startswith(codecs.BOM_UTF16_BE) and len(line) % 2 else line
+    whole = line.removesuffix(b"\0") if len(line) % 2 else line
     try:
         return read_text(whole).removesuffix("\n").encode()
     except ValueError:

@@ -1,16 +1,15 @@
 """The `[device]` table in the configuration of an HSM node (docs/hsm/device.md)."""
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
 from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
 from keycluster.node.settings.seals import TOKEN_LABEL_BYTES_MAX, VARIABLE
-from keycluster.node.settings.toml_file import ConfigError, toml_line
+from keycluster.node.settings.toml_file import ConfigError, toml_table
 from keycluster.node.settings.values import checked_path
 
 TIMEOUT_SECONDS_DEFAULT: Final = 3
@@ -84,12 +83,6 @@ def checked_device(table: DeviceTable, folder: Path, data: Path) -> DeviceConfig
     )
 
 
-def device_lines(device: DeviceConfig) -> Iterator[str]:
-    yield "\n[device]\n"
-    yield from (toml_line(name, str(getattr(device, name))) for name in ("module", "token", "pin_file"))
-    yield from (toml_line(f"variables.{name}", value) for name, value in device.variables)
-    yield toml_line("timeout_seconds", device.timeout_seconds)
-    yield toml_line("allow_extractable", device.allow_extractable)
-    yield toml_line("part_bytes", device.part_bytes)
-    if device.retired_keys:
-        yield toml_line("retired_keys", device.retired_keys)
+def device_table(device: DeviceConfig) -> dict[str, Any]:
+    optional = {"variables": dict(device.variables) or None, "retired_keys": device.retired_keys or None}
+    return toml_table(**asdict(device) | optional)

@@ -3,11 +3,12 @@
 import ipaddress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from msgspec import UNSET, Struct, UnsetType
 
 from keycluster.node.settings.addresses import AddressMalformed, split_address
-from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.settings.toml_file import ConfigError, toml_table
 
 METRICS_CONNECTIONS_MAX = 16
 CONNECTIONS_LIMIT = 100_000
@@ -99,3 +100,15 @@ def ip_address_has(host: str, attribute: str) -> bool:
         return bool(getattr(ipaddress.ip_address(host), attribute))
     except ValueError:  # The host is a name, not an IP address.
         return False
+
+
+def listener_table(listener: ListenerConfig, **more: object) -> dict[str, Any]:
+    return toml_table(
+        listen=listener.listen, advertised=listener.advertised, connections_max=listener.connections_max, **more
+    )
+
+
+def metrics_table(metrics: MetricsConfig | None) -> dict[str, Any]:
+    if metrics is None:
+        return {"listen": ""}
+    return {"listen": metrics.listen, "tls": metrics.tls, "connections_max": metrics.connections_max}

@@ -3,17 +3,17 @@
 import ipaddress
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from keycluster.node.settings.toml_file import ConfigError, toml_line
+from keycluster.node.settings.toml_file import ConfigError, toml_table
 
 SEALS_MAX: Final = 8
 DESCRIPTOR_MAX: Final = 1_023
@@ -144,8 +144,6 @@ _SETTINGS: Final[Mapping[SealKind, tuple[tuple[str, ...], tuple[str, ...]]]] = {
 """The required and the optional settings of each kind, besides `kind` and `name`."""
 _PATHS: Final = ("path", "module", "pin_file", "endpoints")
 
-Setting = str | int | Sequence[str]
-
 
 def parse_seals(tables: SealTable | Sequence[SealTable], folder: Path, data: Path) -> SealConfig:
     """Validates a node's seals. Relative paths are resolved from `folder`. Raises `SealSettingError`."""
@@ -153,16 +151,12 @@ def parse_seals(tables: SealTable | Sequence[SealTable], folder: Path, data: Pat
     return SealConfig.of([_parse_seal(table, folder, data) for table in each])
 
 
-def settings_of(seal: SealConfig) -> Iterator[tuple[str, Setting]]:
-    """Yields one seal's settings that differ from their defaults, by their TOML keys."""
-    yield "kind", seal.kind.value
+def seal_table(seal: SealConfig) -> dict[str, Any]:
+    """Returns one seal's kind, and its settings that differ from their defaults."""
     default = SealConfig(seal.kind)
-    for name in SealTable.__struct_fields__:
-        value = getattr(seal, name)
-        if name == "variables":
-            yield from ((f"variables.{variable}", text) for variable, text in value)
-        elif value != getattr(default, name):
-            yield name, str(value) if name in _PATHS else value
+    names = (name for name in SealTable.__struct_fields__ if getattr(seal, name) != getattr(default, name))
+    settings = {name: getattr(seal, name) for name in names} | {"variables": dict(seal.variables) or None}
+    return toml_table(kind=seal.kind.value, **settings)
 
 
 def key_region(seal: SealConfig) -> str:
@@ -286,10 +280,9 @@ _CHECKS: Final = {
 }
 
 
-def seal_lines(seal: SealConfig) -> Iterator[str]:
-    for one in seal.each:
-        yield "\n[[seal]]\n" if seal.spares else "\n[seal]\n"
-        yield from (toml_line(name, value) for name, value in settings_of(one))
+def seal_tables(seals: SealConfig) -> dict[str, Any] | list[dict[str, Any]]:
+    """Returns the value of `seal` in a configuration."""
+    return [seal_table(seal) for seal in seals.each] if seals.spares else seal_table(seals)
 
 
 def checked_seal(seal: SealTable | Sequence[SealTable], folder: Path, data: Path) -> SealConfig:

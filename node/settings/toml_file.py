@@ -1,57 +1,56 @@
 """Reads and writes the TOML of a configuration file, and rejects unknown names."""
 
 import difflib
-import json
-import re
-import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import msgspec
 from msgspec import Struct
 
-from keycluster.host.text import name_of, read_text
+from keycluster.cluster.environment import Bucket
+from keycluster.host.files import read_file
+from keycluster.host.text import read_text
+from keycluster.host.toml_text import parse_toml
 
 CONFIG_BYTES_MAX = 65_536
-_AT_FAULT = re.compile(r"\(at line (\d+), column (\d+)\)$")
 
 
 class ConfigError(Exception):
     """The configuration is invalid. The message is one line that gives the file, the setting and the remedy."""
 
 
-def read_toml(content: bytes) -> dict[str, Any]:
-    """Parses a configuration file's TOML without validating the settings. Raises `ConfigError`."""
-    if len(content) > CONFIG_BYTES_MAX:
-        raise ConfigError(f"longer than {CONFIG_BYTES_MAX} bytes")
+def load_toml(path: Path) -> dict[str, Any]:
+    """Reads a configuration file without validating the settings. Raises `ConfigError` without the file's name."""
     try:
-        text = read_text(content)
+        return read_toml(read_file(path, CONFIG_BYTES_MAX))
+    except OSError as error:
+        raise ConfigError(error.strerror) from None
+
+
+def read_toml(content: bytes) -> dict[str, Any]:
+    """Like `load_toml`, for a file's content."""
+    if len(content) > CONFIG_BYTES_MAX:
+        raise ConfigError(f"longer than {CONFIG_BYTES_MAX:,} bytes")
+    try:
+        return parse_toml(read_text(content))
     except ValueError as error:
         raise ConfigError(str(error)) from None
-    return parse_toml(text)
 
 
-def parse_toml(text: str) -> dict[str, Any]:
-    """Raises `ConfigError` if the text isn't TOML."""
-    try:
-        return tomllib.loads(text)
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise ConfigError(f"not TOML: {error}{_odd_character(str(error), text)}") from None
+def write_toml(table: Mapping[str, Any]) -> str:
+    import tomlkit  # noqa: PLC0415  # A running node doesn't load it.
+
+    return tomlkit.dumps(table)
 
 
-def _odd_character(error: str, text: str) -> str:
-    """Names the character that caused a TOML error, since it may look like a valid quotation mark or space."""
-    found = _AT_FAULT.search(error)
-    if found is None:
-        return ""
-    line = text.split("\n")[int(found[1]) - 1]
-    character = line[int(found[2]) - 1 :][:1]
-    return f": {name_of(character)}" if character.strip(" ") else ""
-
-
-def toml_line(name: str, value: str | int | Sequence[str]) -> str:
-    # A JSON string is also a TOML basic string, except that TOML requires U+007F to be escaped.
-    return f"{name} = {json.dumps(value, ensure_ascii=False)}\n".replace("\x7f", "\\u007f")
+def toml_table(**settings: object) -> dict[str, Any]:
+    """Returns settings as `read_toml` would: without those that are None, with lists, and with places as strings."""
+    return {
+        name: list(value) if isinstance(value, tuple) else str(value) if isinstance(value, Path | Bucket) else value
+        for name, value in settings.items()
+        if value is not None
+    }
 
 
 def refuse_unknown_names(table: dict[str, Any], tables: Mapping[str, type[Struct]]) -> None:

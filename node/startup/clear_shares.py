@@ -13,6 +13,8 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.environment import Disk
+from keycluster.host.files import read_file
+from keycluster.host.text import read_text
 
 RECORD_NAME: Final = "node.shares"
 
@@ -46,10 +48,10 @@ def recorded_shares(config_file: Path) -> ClearShares | None:
     """Raises OSError if there is a record that can't be read."""
     file = config_file.with_name(RECORD_NAME)
     try:
-        return msgspec.convert(json.loads(file.read_bytes()), ClearShares)
+        return msgspec.convert(json.loads(read_text(read_file(file))), ClearShares)
     except FileNotFoundError:
         return None
-    except (ValueError, msgspec.MsgspecError):
+    except (ValueError, RecursionError, msgspec.MsgspecError):
         raise OSError(errno.EINVAL, f"{file} is damaged: delete it once no share is on this machine") from None
 
 

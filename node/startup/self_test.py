@@ -8,7 +8,6 @@ No list of checks foresees every edit. So only the settings with which the node 
 others are reported as not checked.
 """
 
-import tomllib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -21,7 +20,7 @@ import trio
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.admin import NodeInspection, PeerDial
-from keycluster.node.config import NODE_TABLES, NodeConfig, load_config, write_config
+from keycluster.node.config import NODE_TABLES, NodeConfig, config_table, load_config
 from keycluster.node.settings.seals import SealConfig
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.startup import systemd
@@ -193,7 +192,7 @@ class Inspector:
 
     def _settings(self, config: NodeConfig, variables: Mapping[str, str]) -> dict[str, object]:
         """Returns the settings that take effect only at a start, by a name for the operator."""
-        start, tables = self._start, tomllib.loads(write_config(config))
+        start, tables = self._start, config_table(config)
         # The seals and `data` have exact checks, and a running node has filled in the defaults of `serve`.
         names = sorted({*tables, *NODE_TABLES, "hold_version"} - {"seal", "data", "serve"})
         settings: dict[str, object] = {f"`{name}` in {start.config_file}": tables.get(name) for name in names}

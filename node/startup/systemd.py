@@ -9,6 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from keycluster.host.files import read_file
+from keycluster.host.text import read_text
+
 UNITS: Final = Path("/etc/systemd/system")
 _LASTING: Final = (UNITS, *(Path(root, "systemd/system") for root in ("/usr/local/lib", "/usr/lib", "/lib")))
 """The directories of units that survive a reboot, in order of precedence (systemd.unit(5))."""
@@ -54,7 +57,7 @@ def unit_settings(unit: str) -> dict[str, list[str]]:
 
 def without_comments(file: Path) -> str:
     """Returns a file's settings, each on one line. Raises OSError."""
-    return _COMMENT.sub("", file.read_text(errors="replace")).replace("\\\n", " ")
+    return _COMMENT.sub("", read_text(read_file(file), lenient=True)).replace("\\\n", " ")
 
 
 def _places(unit: str, suffix: str) -> Iterator[Path]:

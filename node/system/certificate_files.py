@@ -22,6 +22,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from keycluster.cluster.environment import Clock, TlsIdentity
 from keycluster.cluster.types import SECOND
+from keycluster.host.files import read_stream
+from keycluster.host.text import read_text
 from keycluster.node.concurrency.actors import next_look
 from keycluster.node.settings.listeners import CertificatePaths
 from keycluster.node.system.tls_contexts import check_identity
@@ -121,12 +123,9 @@ def _read(path: Path) -> bytes:
         with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                 raise CertificateUnusable(f"{path} is not a regular file")
-            content = file.read(FILE_BYTES_MAX + 1)
+            return read_text(read_stream(file, FILE_BYTES_MAX), lenient=True).encode()
     except OSError as error:
         raise CertificateUnusable(f"{path}: {error.strerror}") from None
-    if len(content) > FILE_BYTES_MAX:
-        raise CertificateUnusable(f"{path} is longer than {FILE_BYTES_MAX} bytes")
-    return content
 
 
 def _parse(paths: CertificatePaths, chain_pem: bytes, key_pem: bytes) -> _Certificate:

@@ -44,6 +44,7 @@ from keycluster.cluster.environment import (
     present,
 )
 from keycluster.cluster.types import Instant, WallTime
+from keycluster.host.files import read_file
 from keycluster.node.system import page_cache
 from keycluster.node.system.helpers import RealHelpers
 from keycluster.node.system.kernel_sync import open_kernel_sync
@@ -212,7 +213,8 @@ class RealDisk:
 
     def read(self, path: Path) -> bytes | None:
         try:
-            return path.read_bytes()
+            # Stored files have any size, but a configured path may name a pipe or a device, which needn't end.
+            return path.read_bytes() if path.is_file() else read_file(path)
         except FileNotFoundError:
             return None
 

@@ -10,6 +10,7 @@ import structlog
 import trio
 
 from keycluster.cluster.environment import BUCKET_VARIABLES, ROUTE, bucket_variables
+from keycluster.host.files import read_file
 from keycluster.host.text import read_text
 from keycluster.node.concurrency.actors import next_look
 
@@ -41,7 +42,7 @@ class EnvironmentFileUnusable(Exception):
 def read_variables(path: Path) -> dict[str, str]:
     """Reads lines of `[export] NAME=VALUE [# COMMENT]`. Blocking. Raises `EnvironmentFileUnusable`."""
     try:
-        lines = read_text(path.read_bytes()).splitlines()
+        lines = read_text(read_file(path)).splitlines()
     except OSError as error:
         raise EnvironmentFileUnusable(f"{path}: {error.strerror}") from None
     except ValueError as error:

@@ -5,9 +5,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
+from keycluster.host.files import read_file
 from keycluster.host.text import read_text
 from keycluster.simulations.campaign.origin import Origin, origin
 from keycluster.simulations.runs import NO_REPLAY_FILE, Failure, RunSpec, SeedReport, SpecMalformed, json_object
+
+BYTES_MAX = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +44,7 @@ class ReplayFile:
     def read(cls, path: Path) -> Self:
         """Reads the file. A bare `RunSpec` is accepted too. Raises `SpecMalformed` or `OSError`."""
         try:
-            text = read_text(path.read_bytes())
+            text = read_text(read_file(path, BYTES_MAX))
         except ValueError as error:
             raise SpecMalformed(f"{NO_REPLAY_FILE}: {error}") from None
         value = json_object(text)

@@ -1,10 +1,11 @@
 """Text files as people save them."""
 
-import json
+from io import BytesIO
 
 import pytest
 
-from keycluster.host.text import place_of, read_text
+from keycluster.host.json_text import parse_json
+from keycluster.host.text import line_feed_rest, read_text
 
 TEXT = 'region = "Zürich"\nrole = "voter"\n'
 
@@ -33,7 +34,18 @@ def test_other_content_is_refused_with_its_cause(content: bytes, cause: str) -> 
 
 def test_an_error_in_json_is_shown_by_its_line() -> None:
     """People look for lines, not for bytes. A character that looks like another one is named."""
-    assert place_of("JSON is malformed: invalid character (byte 8)", '{"é":\n “x”}') == (
-        "JSON is malformed: invalid character in line 2 at U+201C (LEFT DOUBLE QUOTATION MARK)"
-    )
-    assert place_of("no place", json.dumps({})) == "no place"
+    with pytest.raises(ValueError, match=r"invalid character in line 2 at U\+201C \(LEFT DOUBLE QUOTATION MARK\)$"):
+        parse_json('{"é":\n “x”}'.encode(), dict)
+
+
+def test_lenient_reading_accepts_anything() -> None:
+    assert read_text(b"J\xfcrgen\r\n", lenient=True) == "J\ufffdrgen\n"
+    assert read_text(b"\n", lenient=True) == "\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("text", ["a", "a\n", "\r\n", "a line\r\n"])
+def test_a_line_is_completed_in_every_encoding(text: str, encoding: str) -> None:
+    whole = text.encode(encoding)
+    line = BytesIO(whole).readline()
+    assert line + line_feed_rest(line) == whole

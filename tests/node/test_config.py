@@ -22,7 +22,7 @@ from keycluster.node.config import (
 )
 from keycluster.node.settings.listeners import ListenerConfig, MetricsConfig
 from keycluster.node.settings.seals import SealConfig, SealKind
-from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.settings.toml_file import ConfigError, write_toml
 
 FOLDER = Path("/etc/keycluster")
 
@@ -278,10 +278,8 @@ def test_parser_takes_no_garbage(content: bytes) -> None:
 )
 def test_any_value_in_any_place(place: str, value: object) -> None:
     """A value of the wrong type is refused as such."""
-    from keycluster.node.settings.toml_file import toml_line  # The writer's: one TOML line.
-
     with pytest.raises(ConfigError):
-        parse(toml_line(place, value) + GOOD.replace("region =", "zone ="))  # type: ignore[arg-type]  # That is the point.
+        parse(write_toml({place: value}) + GOOD.replace("region =", "zone ="))
 
 
 def test_an_archive_has_defaults_and_survives_rewriting() -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.common.connection import ENDPOINTS_FILE, client_for, endpoints_file, read_region, run_calls
 from keycluster.cli.common.output import CommandFailed, printable, reason
+from keycluster.host.files import read_file
 
 if TYPE_CHECKING:
     from keycluster import Endpoints
@@ -139,7 +140,7 @@ def _ca_bundle(pem: str, *, beside: Path) -> Path:
 
     path = beside.with_name(f"public-{sha256(pem.encode()).hexdigest()[:8]}.ca.pem")
     try:
-        if not path.is_file() or path.read_bytes() != pem.encode():
+        if not path.is_file() or read_file(path) != pem.encode():
             write_private(path, pem)
             path.chmod(0o644)  # The file is public, and other users' programs may read it.
     except OSError as error:

@@ -17,9 +17,10 @@ from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import write_file
 from keycluster.cli.common.output import CommandFailed, printable, when
 from keycluster.cli.common.secret_delivery import is_stop_requested
-from keycluster.cli.common.text_files import ascii_content, read_bytes
+from keycluster.cli.common.text_files import read_bytes
 from keycluster.cluster.crypto.approvals import ApprovalFailed, check_approval, quorums_of, request_id, shortfall
 from keycluster.cluster.wire.approvals import Approval, ApprovalRequest
+from keycluster.host.text import read_text
 
 POLL_S: Final = 0.2
 FILE_BYTES_MAX: Final = 1 << 20
@@ -55,7 +56,7 @@ def write_signed_file(path: Path, content: F) -> None:
 def read_signed_file(path: Path, kind: type[F]) -> F:
     """Finds a request or an approval in a file, which may be a whole pasted message. Raises CommandFailed."""
     noun = _NOUNS[kind]
-    text = ascii_content(read_bytes(path, f"an {noun}", bytes_max=FILE_BYTES_MAX))
+    text = read_text(read_bytes(path, f"an {noun}", bytes_max=FILE_BYTES_MAX), lenient=True)
     _, *bodies = _LAYOUT.sub("", text + _mail_text(text)).split(_LAYOUT.sub("", _heading(kind)))
     if not bodies:
         raise CommandFailed(f"{path} is not an {noun}")
@@ -77,7 +78,7 @@ def _mail_text(text: str) -> str:
         parts = [part.get_payload(decode=True) for part in email.message_from_bytes(text.encode()).walk()]
     except (ValueError, RecursionError):
         return ""
-    return "".join(f".{ascii_content(part)}" for part in parts if isinstance(part, bytes))
+    return "".join(f".{read_text(part, lenient=True)}" for part in parts if isinstance(part, bytes))
 
 
 def _heading(kind: type[F]) -> str:

@@ -20,7 +20,8 @@ from keycluster.cluster.environment import Environment, FolderInUse
 from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import AccountId
-from keycluster.host.text import read_text
+from keycluster.host.files import read_file
+from keycluster.host.json_text import parse_json
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.config import NodeConfig
 from keycluster.node.identity.access_keys import (
@@ -152,14 +153,14 @@ def _begun(config: NodeConfig, account: str, path: Path) -> AccessKeySecret | No
     """Returns the access key of an interrupted earlier `init`, or None. Raises CommandFailed for unrelated files."""
     ca_file = path.with_suffix(".ca.pem").absolute()
     try:
-        found = msgspec.json.decode(read_text(path.read_bytes()), type=_PartialEndpoints)
+        found = parse_json(read_file(path), _PartialEndpoints)
     except FileNotFoundError:
         if os.path.lexists(ca_file):
             raise CommandFailed(
                 f"{ca_file} exists: another endpoints file needs it", hint="choose another name for --endpoints"
             ) from None
         return None
-    except (msgspec.MsgspecError, ValueError):
+    except ValueError:
         found = None
     nodes = {config.region: {"nodes": [EndpointNode.of(config, pid=None).as_json()]}}
     is_ours = (

@@ -3,6 +3,8 @@
 import sys
 from typing import Final
 
+from keycluster.host.text import line_feed_rest, read_text
+
 ANSWER_BYTES_MAX: Final = 100
 
 
@@ -21,5 +23,5 @@ def confirm(question: str, *, prompt: str = "Type yes:", accepts_y: bool = False
     line = b"" if sys.stdin is None else sys.stdin.buffer.readline(ANSWER_BYTES_MAX)
     if not line:
         return None
-    answer = line.decode(errors="replace").strip().lower()
+    answer = read_text(line + line_feed_rest(line), lenient=True).strip().lower()
     return answer == "yes" or (accepts_y and answer == "y")

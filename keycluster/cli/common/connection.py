@@ -201,7 +201,7 @@ def client_for(
             hint="`keycluster dev` recreates it at startup; otherwise copy it from the same place as the endpoints "
             "file",
         ) from None
-    except OSError as error:  # The error lacks the file name, and OpenSSL's message for a malformed file is cryptic.
+    except OSError as error:  # OpenSSL's message for a malformed file is cryptic, and lacks the file's name.
         why = "the file contains no certificate" if isinstance(error, ssl.SSLError) else error.strerror
         raise CommandFailed(f"{endpoints.ca_file}: {why}") from None
 

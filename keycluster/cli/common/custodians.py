@@ -23,7 +23,8 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_ssh_public_key
 
 from keycluster.cli.common.output import CommandFailed, printable
-from keycluster.cli.common.text_files import ascii_content, read_bytes
+from keycluster.cli.common.text_files import read_bytes
+from keycluster.host.text import read_text
 
 KEY_BYTES_MAX: Final = 4 << 20
 """An OpenPGP key with photos and many signatures can be large."""
@@ -110,7 +111,7 @@ def _read(path: Path) -> Custodian:
 
 
 def _text_keys(path: Path, content: bytes) -> list[Custodian]:
-    lines = ascii_content(content).splitlines()
+    lines = read_text(content, lenient=True).splitlines()
     text = "\n".join(lines).strip() + "\n"
     if "PRIVATE KEY" in text or "AGE-SECRET-KEY-" in text:
         raise _private_key_error(path)

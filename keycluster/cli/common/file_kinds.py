@@ -6,6 +6,7 @@ from enum import Enum
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from keycluster.host.files import read_file
 from keycluster.host.text import read_text
 
 TEXT_BYTES_MAX: Final = 1 << 20
@@ -131,8 +132,8 @@ def _is_named_as_seal(path: Path) -> bool:
     named = re.compile(rf"""["'/]{re.escape(path.name)}["']""")
     for config in (file for place in (path.parent, Path(), CONFIG_DIRECTORY) for file in place.glob("*.toml")):
         with suppress(OSError, ValueError):
-            if config.is_file() and config.stat().st_size <= TEXT_BYTES_MAX:
-                text = read_text(config.read_bytes())
+            if config.is_file():
+                text = read_text(read_file(config, TEXT_BYTES_MAX))
                 if _kind_of_text(text) is FileKind.CONFIG and named.search(text):
                     return True
     return False

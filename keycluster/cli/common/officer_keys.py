@@ -28,7 +28,7 @@ from keycluster.cli.common.file_kinds import SEALED_MAGIC, FileKind
 from keycluster.cli.common.files import written
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.secret_input import read_secret
-from keycluster.cli.common.text_files import ascii_content, read_bytes
+from keycluster.cli.common.text_files import read_bytes
 from keycluster.cluster.crypto.approvals import (
     ApprovalFailed,
     check_quorum,
@@ -49,6 +49,7 @@ from keycluster.cluster.wire.approvals import (
     Approver,
     Quorum,
 )
+from keycluster.host.text import read_text
 from keycluster.node.identity.pki import new_private_key
 from keycluster.node.seals.sealing import SealError, new_passphrase_seal, open_bytes, passphrase_seal_for, seal_bytes
 from keycluster.node.system.environment import RealClock, RealEntropy
@@ -130,7 +131,7 @@ def _approver(argument: str) -> Approver:
         hint = "a name has up to 40 letters, digits, `.`, `_`, `@` and `-`"
         raise CommandFailed(f"--officer takes NAME=FILE, not {argument!r}", hint=hint, status=2)
     try:
-        key = load_pem_public_key(ascii_content(read_bytes(Path(file), "an officer's public key")).encode())
+        key = load_pem_public_key(read_text(read_bytes(Path(file), "an officer's public key"), lenient=True).encode())
     except (ValueError, UnsupportedAlgorithm):
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
@@ -143,7 +144,7 @@ def _private_key(path: Path, passphrase_file: Path | None) -> ec.EllipticCurvePr
     content = read_bytes(path, "an officer's private key")
     is_sealed = content.startswith(SEALED_MAGIC)
     if not is_sealed:
-        content = ascii_content(content).encode()
+        content = read_text(content, lenient=True).encode()
     is_encrypted = is_sealed or b"ENCRYPTED" in content
     passphrase = read_secret(passphrase_file, KEY_QUESTION).encode() if is_encrypted else b""
     try:

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.output import CommandFailed, printable
-from keycluster.cli.common.text_files import ascii_content, input_lines, read_bytes
+from keycluster.cli.common.text_files import input_lines, read_bytes
+from keycluster.host.text import read_text
 
 if TYPE_CHECKING:
     from keycluster.cli.common.custodians import Custodian
@@ -161,14 +162,14 @@ def _from_files(files: "list[Path]", problems: list[str]) -> Iterator[tuple[str,
 
     for path in files:
         try:
-            content = read_bytes(path, "recovery shares", bytes_max=INPUT_BYTES_MAX)
+            content = read_text(read_bytes(path, "recovery shares", bytes_max=INPUT_BYTES_MAX), lenient=True)
         except CommandFailed as failure:
             problems.append(failure.message)
             continue
-        texts = list(ShareSplitter().split(ascii_content(content).splitlines()))
+        texts = list(ShareSplitter().split(content.splitlines()))
         if not texts:
-            is_closed = is_encrypted(ascii_content(content))
-            problems.append(f"{path}: {'its custodian must decrypt it' if is_closed else 'there is no share in it'}")
+            why = "its custodian must decrypt it" if is_encrypted(content) else "there is no share in it"
+            problems.append(f"{path}: {why}")
         yield from ((str(path), text) for text in texts)
 
 

@@ -15,7 +15,7 @@ from keycluster.cli.common.installation import SYSTEM_PATH
 from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cli.common.text_files import read_bytes
 from keycluster.cluster.environment import Entropy
-from keycluster.node.settings.toml_file import ConfigError, read_toml
+from keycluster.node.settings.toml_file import CONFIG_BYTES_MAX, ConfigError, read_toml
 
 FORMS: Final = "tang:URL, key-file[:PATH], passphrase, or file:TOML"
 PIPE_NAME: Final = "passphrase"
@@ -113,7 +113,7 @@ def _tang_server(argument: str) -> TangServer:
 
 def _tables_in(path: Path) -> list[dict[str, Any]]:
     try:
-        table = read_toml(read_bytes(path, "[[seal]] tables"))
+        table = read_toml(read_bytes(path, "[[seal]] tables", bytes_max=CONFIG_BYTES_MAX))
     except ConfigError as error:
         raise ValueError(f"{path}: {error}") from None
     found = table.get("seal")

@@ -1,6 +1,5 @@
 """Reads a passphrase, password or PIN without putting it on the command line."""
 
-import codecs
 import getpass
 import sys
 from contextlib import suppress
@@ -9,7 +8,7 @@ from typing import BinaryIO
 
 from keycluster.cli.common.files import open_source
 from keycluster.cli.common.output import CommandFailed
-from keycluster.host.text import read_text
+from keycluster.host.text import line_feed_rest, read_text
 from keycluster.node.seals.sealing import PASSPHRASE_BYTES_MAX
 
 
@@ -37,11 +36,9 @@ def read_secret_variants(path: Path | None, question: str, *, confirm: bool = Fa
 
 
 def _first_line(file: BinaryIO, place: str) -> list[str]:
-    line = whole = file.readline(2 * PASSPHRASE_BYTES_MAX + 8)
-    if len(line) % 2 and (line.startswith(codecs.BOM_UTF16_LE) or line[1:2] == b"\0"):
-        whole += b"\0"  # The second byte of the line feed.
+    line = file.readline(2 * PASSPHRASE_BYTES_MAX + 8)
     try:
-        text = read_text(whole).partition("\n")[0] if line.strip() else ""
+        text = read_text(line + line_feed_rest(line)).partition("\n")[0] if line.strip() else ""
     except ValueError as error:
         raise CommandFailed(f"{place}: {error}") from None
     if not text:

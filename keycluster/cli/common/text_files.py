@@ -3,7 +3,6 @@
 Binary input (plaintexts, messages, key files) is opened unchanged by `files.open_source` instead.
 """
 
-import codecs
 import os
 import sys
 from collections.abc import Iterator
@@ -11,9 +10,9 @@ from pathlib import Path
 from typing import Final
 
 from keycluster.cli.common.output import CommandFailed
-from keycluster.host.text import read_text
+from keycluster.host.files import BYTES_MAX, FileTooLong, read_file, read_stream
+from keycluster.host.text import line_feed_rest, read_text
 
-BYTES_MAX: Final = 1 << 20
 STANDARD_INPUT: Final = "standard input"
 
 
@@ -38,17 +37,14 @@ def read_bytes(path: Path | None, what: str, *, bytes_max: int = BYTES_MAX) -> b
     name = path or STANDARD_INPUT
     try:
         if path is not None:
-            with path.open("rb") as file:
-                content = file.read(bytes_max + 1)
-        elif sys.stdin is None:
+            return read_file(path, bytes_max)
+        if sys.stdin is None:
             raise CommandFailed(f"{name} is closed")
-        else:
-            content = sys.stdin.buffer.read(bytes_max + 1)
+        return read_stream(sys.stdin.buffer, bytes_max)
+    except FileTooLong:
+        raise TooLong(f"{name} is too long for {what}: it has more than {bytes_max:,} bytes") from None
     except OSError as error:
         raise CommandFailed(f"{name}: {error.strerror}") from None
-    if len(content) > bytes_max:
-        raise TooLong(f"{name} is too long for {what}: it has more than {bytes_max:,} bytes")
-    return content
 
 
 def input_lines(*, bytes_max: int = BYTES_MAX) -> Iterator[str]:
@@ -59,24 +55,15 @@ def input_lines(*, bytes_max: int = BYTES_MAX) -> Iterator[str]:
     """
     if sys.stdin is None:
         raise CommandFailed(f"{STANDARD_INPUT} is closed")
-    left, is_little_endian = bytes_max, False
+    left, rest = bytes_max, b""
     while line := _read_line(left + 1):
-        if len(line) > 1:
-            is_little_endian = line.startswith(codecs.BOM_UTF16_LE) or line[1] == 0 != line[0]
-        if is_little_endian and line.endswith(b"\n"):
-            line += os.read(0, 1)  # The second byte of the line feed.
+        if len(line) > 1:  # A single byte doesn't show its encoding.
+            rest = line_feed_rest(line)
+        line += os.read(0, len(rest))
         left -= len(line)
         if left < 0:
             raise TooLong(f"{STANDARD_INPUT} is too long: it has more than {bytes_max:,} bytes")
-        yield ascii_content(line)
-
-
-def ascii_content(content: bytes) -> str:
-    """Decodes text of which only the ASCII characters matter, so that a note in a legacy code page does no harm."""
-    try:
-        return read_text(content)
-    except ValueError:
-        return content.decode(errors="replace")
+        yield read_text(line, lenient=True)
 
 
 def _read_line(bytes_max: int) -> bytes:

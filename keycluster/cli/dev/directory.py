@@ -16,6 +16,8 @@ from cryptography.x509.oid import NameOID
 
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.dev.settings import FILE_NAME, DevSettings
+from keycluster.host.files import read_file
+from keycluster.host.json_text import parse_json
 from keycluster.host.text import read_text
 from keycluster.node.identity.pki import AuthorityName, authority_name
 from keycluster.node.storage.data_directory import holds_node
@@ -83,8 +85,8 @@ def _refuse(path: Path) -> None:
 
 def _has_access_key(endpoints: Path, settings: DevSettings) -> bool:
     try:
-        found = msgspec.json.decode(read_text(endpoints.read_bytes()), type=_Credentials)
-    except (OSError, msgspec.MsgspecError, ValueError):
+        found = parse_json(read_file(endpoints), _Credentials)
+    except (OSError, ValueError):
         return False
     return found.access_key_id == settings.access_key_id
 
@@ -92,7 +94,7 @@ def _has_access_key(endpoints: Path, settings: DevSettings) -> bool:
 def _has_authorities(ca_file: Path, settings: DevSettings) -> bool:
     """Whether each certificate in the file has the subject of one of this directory's client CAs, even an old one."""
     try:
-        certificates = x509.load_pem_x509_certificates(read_text(ca_file.read_bytes()).encode())
+        certificates = x509.load_pem_x509_certificates(read_text(read_file(ca_file)).encode())
     except (OSError, ValueError):
         return False
     own = {authority_name(AuthorityName.CLIENT, region) for region in settings.regions}

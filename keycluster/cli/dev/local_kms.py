@@ -13,6 +13,8 @@ from keycluster.node.settings.toml_file import ConfigError
 
 ENTRIES_MAX: Final = 10_000
 """The limit for each list. YAML's references could otherwise make a small file arbitrarily expensive."""
+FIELDS_MAX: Final = 250_000
+"""The limit for all mappings together. Each level of merges (`<<`) can multiply their fields."""
 _YAML_TAG: Final = "tag:yaml.org,2002:"
 _SECTIONS: Final = {"Symmetric": ("Aes",), "Asymmetric": ("Rsa", "Ecc")}
 
@@ -99,8 +101,19 @@ def _load_yaml(text: str) -> object:
             raise ConfigError(f"invalid YAML{_position(node.start_mark)}: a string has an unpaired surrogate") from None
 
     loader: Any = yaml.SafeLoader
+    fields = 0
+
+    def flatten_mapping(parser: Any, node: yaml.Node) -> None:
+        """PyYAML calls this for each mapping, and again each time before it copies that mapping into another."""
+        nonlocal fields
+        loader.flatten_mapping(parser, node)
+        fields += len(node.value)
+        if fields > FIELDS_MAX:
+            raise ConfigError(f"the YAML has more than {FIELDS_MAX:,} fields, counting those that merges (<<) copy")
+
     tags = {None, *(_YAML_TAG + name for name in ("map", "seq", "str", "null", "merge"))}
-    strings_only = {
+    overrides = {
+        "flatten_mapping": flatten_mapping,
         "yaml_constructors": {tag: build for tag, build in loader.yaml_constructors.items() if tag in tags}
         | {_YAML_TAG + "str": build_string},
         "yaml_implicit_resolvers": {
@@ -109,7 +122,7 @@ def _load_yaml(text: str) -> object:
         },
     }
     try:
-        parser = type("StringLoader", (loader,), strings_only)(text)
+        parser = type("StringLoader", (loader,), overrides)(text)
         return parser.get_data()
     except yaml.YAMLError as error:  # Its message quotes the file.
         raise ConfigError(f"invalid or unsupported YAML{_position(getattr(error, 'problem_mark', None))}") from None

@@ -31,11 +31,11 @@ from keycluster.cluster.schema.iam.identities import (
 from keycluster.cluster.schema.limits import ON_DEMAND_ROTATIONS_MAX, check_kind, check_new_alias_name
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import KmsError
+from keycluster.host.toml_text import parse_toml
 from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey, check_access_key
 from keycluster.node.operations import private_key_check
-from keycluster.node.settings.toml_file import ConfigError, parse_toml, refuse_unknown_names
+from keycluster.node.settings.toml_file import ConfigError, refuse_unknown_names
 
-SEED_BYTES_MAX: Final = 4 << 20
 ENTRIES_MAX: Final = 1_000
 """The limit for keys, for users and for roles."""
 _LOCAL_KMS_SECTION: Final = re.compile(r"^(Keys|Aliases) *:", re.MULTILINE)
@@ -130,7 +130,7 @@ class Seed:
 
 def read_seed(path: Path) -> Seed:
     """Reads and validates a seed file. Raises CommandFailed, whose message contains no material or secret."""
-    text = read_text_file(path, "seed file", bytes_max=SEED_BYTES_MAX)
+    text = read_text_file(path, "seed file")
     digest = _hash("file", text)[:16].hex()
     try:
         if _is_yaml(path, text):
@@ -155,13 +155,16 @@ def _is_yaml(path: Path, text: str) -> bool:
     if path.suffix.lower() in (".yaml", ".yml") or _LOCAL_KMS_SECTION.search(text):
         try:
             parse_toml(text)
-        except ConfigError:
+        except ValueError:
             return True
     return False
 
 
 def _parse(text: str) -> _File:
-    table = parse_toml(text)
+    try:
+        table = parse_toml(text)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
     refuse_unknown_names(table, {"": _File})
     for name, kind in (("keys", KeyEntry), ("users", UserEntry), ("roles", RoleEntry)):
         entries = table.get(name, [])

@@ -18,7 +18,8 @@ from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.region_names import REGION_NAME, REGION_NAME_RULE
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import AccountId
-from keycluster.host.text import read_text
+from keycluster.host.files import read_file
+from keycluster.host.json_text import parse_json
 from keycluster.node.config import DEV_SETTINGS, PROCESSES_MAX
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
@@ -188,10 +189,10 @@ def _objects(given: str) -> str:
 
 def _remembered(path: Path) -> DevSettings | None:
     try:
-        return msgspec.json.decode(read_text(path.read_bytes()), type=DevSettings)
+        return parse_json(read_file(path), DevSettings)
     except FileNotFoundError:
         return None
-    except (msgspec.MsgspecError, ValueError):
+    except ValueError:
         raise CommandFailed(f"{path} is damaged, or not from `keycluster dev`: choose another directory") from None
 
 

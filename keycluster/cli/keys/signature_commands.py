@@ -25,6 +25,7 @@ from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.progress import byte_progress
 from keycluster.cluster.key_specs import GENERATE_VERIFY_MAC, KEY_SPECS, SIGN_VERIFY
+from keycluster.host.files import FileTooLong, read_stream
 
 if TYPE_CHECKING:
     from keycluster.cli.keys.signature_inputs import SavedSignature
@@ -266,17 +267,19 @@ def _read_saved(
 
     if path is STANDARD_STREAM and options.input is None:
         raise CommandFailed("only one input can be standard input", hint="give --in FILE", status=2)
+    hint = "pass the signed file or the message with --in"
+    too_long = CommandFailed(f"{path} is too long for a signature or a MAC", hint=hint, status=NOT_VALID)
     with open_source(path) as file, _reading(path):
-        content = file.read(SAVED_BYTES_MAX + 1)
-    try:
-        saved = read_saved(content, member=member, algorithm_member=algorithm_member)
-    except ValueError as error:
-        raise CommandFailed(f"{path}: {error}", status=NOT_VALID) from None
+        try:
+            saved = read_saved(read_stream(file, SAVED_BYTES_MAX), member=member, algorithm_member=algorithm_member)
+        except FileTooLong:
+            raise too_long from None
+        except ValueError as error:
+            raise CommandFailed(f"{path}: {error}", status=NOT_VALID) from None
     if not saved.content:
         raise CommandFailed(f"{path} is empty", status=NOT_VALID)
-    if len(saved.content) > SIGNATURE_BYTES_MAX or len(content) > SAVED_BYTES_MAX:
-        hint = "pass the signed file or the message with --in"
-        raise CommandFailed(f"{path} is too long for a signature or a MAC", hint=hint, status=NOT_VALID)
+    if len(saved.content) > SIGNATURE_BYTES_MAX:
+        raise too_long
     known = (algorithm for spec in KEY_SPECS.values() for algorithm in spec.algorithms.get(usage, ()))
     if saved.algorithm is not None and saved.algorithm not in known:
         raise CommandFailed(f"{path}: its {algorithm_member} is not supported", status=NOT_VALID)

@@ -22,7 +22,7 @@ from keycluster.node.config import NODE_TABLES, config_of
 from keycluster.node.daemon.service_variables import default_file
 from keycluster.node.daemon.users import as_editor
 from keycluster.node.hsm.config import HSM_TABLES, hsm_config_of, is_hsm_config
-from keycluster.node.settings.toml_file import ConfigError, read_toml, unknown_names
+from keycluster.node.settings.toml_file import ConfigError, load_toml, unknown_names
 from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning
 from keycluster.node.system.variables import FILE_NAME, has_credentials
 
@@ -53,7 +53,7 @@ def check_config(
     isn't TOML.
     """
     try:
-        table = read_toml(path.read_bytes())
+        table = load_toml(path)
         file = path.stat()
     except OSError as error:
         raise ConfigError(reason(error)) from None

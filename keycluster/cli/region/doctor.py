@@ -8,7 +8,6 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
 
 import trio
@@ -21,6 +20,8 @@ from keycluster.cli.region.node_reports import STATUS_S_MAX, RegionReports
 from keycluster.health.catalogue import CHECKS, Result, run_checks
 from keycluster.health.findings import Finding, Severity, counted
 from keycluster.health.region import CaFile, RegionHealth
+from keycluster.host.files import read_file
+from keycluster.host.text import read_text
 
 _LABELS: Final = {"ok": "ok", "critical": "CRITICAL", "warning": "WARNING", "unknown": "NOT CHECKED"}
 _INDENT: Final = " " * 13
@@ -73,7 +74,7 @@ def _read_ca_file(path: str, authority: bytes) -> CaFile | None:
     """Finds the region's CA in a file that may also have other regions' CAs, and older copies of this one."""
     current = x509.load_der_x509_certificate(authority)
     try:
-        known = x509.load_pem_x509_certificates(Path(path).read_bytes())
+        known = x509.load_pem_x509_certificates(read_text(read_file(path), lenient=True).encode())
     except (OSError, ValueError):  # OpenSSL has accepted the file, and knows more formats.
         return None
     ends = [one.not_valid_after_utc.timestamp() for one in known if one.subject == current.subject]

@@ -12,6 +12,7 @@ from keycluster.cli.common.connection import endpoints_file, read_region, region
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.host.files import read_file
 
 DESCRIPTION: Final = (
     "Writes the region's current nodes and public address to the endpoints file. A client needs one reachable node "
@@ -78,9 +79,11 @@ def _export(options: argparse.Namespace, output: Output) -> None:
 
 
 def _is_export(path: Path) -> bool:
+    from keycluster.host.json_text import parse_json
+
     try:
-        return path.is_file() and json.loads(path.read_bytes()).keys() - _PROVIDER_FIELDS == {"regions", "ca_file"}
-    except (OSError, ValueError, AttributeError):
+        return path.is_file() and parse_json(read_file(path), dict).keys() - _PROVIDER_FIELDS == {"regions", "ca_file"}
+    except (OSError, ValueError):
         return False
 
 

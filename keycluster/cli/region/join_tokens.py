@@ -11,7 +11,8 @@ from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.listings import all_join_tokens
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
-from keycluster.cli.common.text_files import STANDARD_INPUT, ascii_content, input_lines, read_bytes
+from keycluster.cli.common.text_files import STANDARD_INPUT, input_lines, read_bytes
+from keycluster.host.text import read_text
 
 BYTES_MAX: Final = 16_384  # The longest token has 2,900 characters, and may be in UTF-16 and within JSON.
 
@@ -61,7 +62,10 @@ def read_token(path: Path | None) -> str:
 
     Both may have it as `keycluster node create-token --json` prints it.
     """
-    text = _from_input() if path is None else ascii_content(read_bytes(path, "a join token", bytes_max=BYTES_MAX))
+    if path is None:
+        text = _from_input()
+    else:
+        text = read_text(read_bytes(path, "a join token", bytes_max=BYTES_MAX), lenient=True)
     text = text.strip()
     try:
         token = str(json.loads(text)["Token"]) if text.startswith("{") else text

@@ -40,13 +40,11 @@ def _check_configured(path: Path) -> None:
     from keycluster.node.config import NodeConfig, config_of
     from keycluster.node.hsm.config import hsm_config_of, is_hsm_config
     from keycluster.node.settings.addresses import split_address
-    from keycluster.node.settings.toml_file import ConfigError, read_toml
+    from keycluster.node.settings.toml_file import ConfigError, load_toml
 
     try:
-        table = read_toml(path.read_bytes())
+        table = load_toml(path)
         config = (hsm_config_of if is_hsm_config(table) else config_of)(table, folder=path.absolute().parent)
-    except OSError as error:
-        raise CommandFailed(f"{path}: {error.strerror}") from None
     except ConfigError as error:
         raise CommandFailed(f"{path}: {error}") from None
     if config.metrics is None:

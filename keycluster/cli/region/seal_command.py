@@ -92,12 +92,12 @@ def _load(path: Path) -> "tuple[HasSeal, Environment]":
     """Loads the configuration of an existing node or HSM node. Raises CommandFailed or OSError."""
     from keycluster.node.config import config_of
     from keycluster.node.hsm.config import hsm_config_of
-    from keycluster.node.settings.toml_file import ConfigError, read_toml
+    from keycluster.node.settings.toml_file import ConfigError, load_toml
     from keycluster.node.storage.data_directory import holds_node
     from keycluster.node.system.environment import real_environment
 
     try:
-        table = read_toml(path.read_bytes())
+        table = load_toml(path)
         parse = hsm_config_of if "link" in table or "token" in table else config_of
         config: HasSeal = parse(table, folder=path.absolute().parent)
     except ConfigError as error:
@@ -322,7 +322,7 @@ def _edited(options: argparse.Namespace, config: "HasSeal", environment: "Enviro
     from keycluster.node.seals.change import seals_in
     from keycluster.node.seals.sealing import RESEALED_NAME
     from keycluster.node.settings.seals import SealConfig, SealKind, SealSettingError
-    from keycluster.node.settings.toml_file import ConfigError, read_toml
+    from keycluster.node.settings.toml_file import ConfigError, load_toml
 
     if not environment.disk.size(config.data / RESEALED_NAME):  # An interrupted call may have removed them already.
         _check_names(options.remove, config)
@@ -330,7 +330,7 @@ def _edited(options: argparse.Namespace, config: "HasSeal", environment: "Enviro
     if options.add is not None:
         try:
             with as_editor(options.add):
-                table = read_toml(options.add.read_bytes())
+                table = load_toml(options.add)
             if "seal" not in table:
                 raise CommandFailed(f"{options.add} has no [seal] or [[seal]] table")
             new = seals_in(table, folder=options.config.absolute().parent, data=config.data)

@@ -7,14 +7,25 @@ don't, so a newer Python alone would cut a deployment off from its identity prov
 import ssl
 from pathlib import Path
 
+from keycluster.host.files import read_file
+from keycluster.host.text import read_text
+
 
 def trusting(*, file: Path | str | None = None, certificates: str | bytes | None = None) -> ssl.SSLContext:
     """Builds a client's context that trusts these CAs, or without any the operating system's. Raises `OSError`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An operator may trust just an intermediate CA.
-    if file or certificates:
-        context.load_verify_locations(file or None, cadata=certificates or None)
-    else:
+    if file:
+        load_authorities(context, file)
+    if certificates:
+        context.load_verify_locations(cadata=certificates)
+    if not file and not certificates:
         context.load_default_certs()
     return context
+
+
+def load_authorities(context: ssl.SSLContext, file: Path | str) -> None:
+    """Trusts the CAs in a PEM file. Raises `ssl.SSLError` if it has none, and other OSErrors."""
+    pem = read_text(read_file(file), lenient=True).encode("ascii", "ignore").decode()
+    context.load_verify_locations(cadata=pem or "\n")  # An empty string would raise ValueError.

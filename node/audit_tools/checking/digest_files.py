@@ -24,6 +24,7 @@ from keycluster.node.audit_tools.reading.sources import ROOT
 
 FILE_BYTES_MAX: Final = 1 << 30
 """Maximum size of a file, both compressed and uncompressed."""
+DIGEST_FILE_BYTES_MAX: Final = 64 << 20
 
 
 class FileDamaged(Exception):
@@ -70,18 +71,18 @@ def name_in_trail(name: str) -> str:
 
 
 def unpack(content: bytes) -> bytes:
-    """Decompresses a file, which must be exactly one gzip member. Raises `FileDamaged`."""
-    return b"".join(unpack_blocks(content))
+    """Decompresses a digest, which must be exactly one gzip member. Raises `FileDamaged`."""
+    return b"".join(unpack_blocks(content, DIGEST_FILE_BYTES_MAX))
 
 
-def unpack_blocks(content: bytes) -> Iterator[bytes]:
-    """Like `unpack`, block by block."""
+def unpack_blocks(content: bytes, bytes_max: int = FILE_BYTES_MAX) -> Iterator[bytes]:
+    """Like `unpack`, for any file, block by block."""
     size, source = 0, BytesIO(content)
     try:
         for block in inflate(source):
             size += len(block)
-            if size > FILE_BYTES_MAX:
-                raise FileDamaged(f"has more than {FILE_BYTES_MAX:,} bytes when unpacked")
+            if size > bytes_max:
+                raise FileDamaged(f"has more than {bytes_max:,} bytes when unpacked")
             yield block
     except zlib.error:
         raise FileDamaged("can't be unpacked") from None

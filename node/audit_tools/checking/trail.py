@@ -271,7 +271,7 @@ class _Check:
         for name in (*(name for _, name in earlier[:count]), *self._files.undated(prefix)):
             with suppress(FileDamaged, FileTooLarge):
                 content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
-                yield from pieces_in(name, FileParts(partial(unpack_blocks, content)))[0]
+                yield from pieces_in(name, FileParts(partial(unpack_blocks, content), damaged=FileDamaged))[0]
 
     def _read_log(
         self, region: str, name: str, expected: str | None, summaries: SummaryCheck | None
@@ -281,7 +281,7 @@ class _Check:
         `expected` is its hash, if a trusted digest lists it. Raises `FileDamaged` or OSError.
         """
         hashed = hashlib.sha256()
-        parts = FileParts(partial(unpack_blocks, self._read(name)), on_block=hashed.update)
+        parts = FileParts(partial(unpack_blocks, self._read(name)), damaged=FileDamaged, on_block=hashed.update)
         if expected is not None and hashed.hexdigest() != expected:
             raise FileDamaged("was changed: it isn't the file that was signed")
         pieces, count = pieces_in(name, parts)

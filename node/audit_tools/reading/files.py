@@ -96,7 +96,8 @@ class TrailFile:
 
     def parts(self, whole_bytes_max: int = 0) -> FileParts:
         """Like `read`, in bounded memory."""
-        return FileParts(partial(_blocks, self.source.read(self.name, FILE_BYTES_MAX)), whole_bytes_max=whole_bytes_max)
+        blocks = partial(_blocks, self.source.read(self.name, FILE_BYTES_MAX))
+        return FileParts(blocks, damaged=DamagedFile, whole_bytes_max=whole_bytes_max)
 
 
 class Reporter(Protocol):

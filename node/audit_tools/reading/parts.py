@@ -16,6 +16,8 @@ import msgspec
 from msgspec import Raw, Struct
 
 PART_BYTES: Final = 512 << 10
+PART_BYTES_MAX: Final = 64 << 20
+"""Only a damaged or reformatted file has a part of much more than `PART_BYTES`."""
 WHOLE_BYTES_MAX: Final = 2 << 20
 TEMPORARY_BYTES_MAX: Final = 128 << 20
 """More than the file of a full spool segment. A larger file is decompressed again for each use."""
@@ -62,16 +64,20 @@ class FileParts:
         self,
         blocks: Callable[[], Iterator[bytes]],
         *,
+        damaged: type[Exception],
         whole_bytes_max: int = 0,
         on_block: Callable[[bytes], object] = lambda _block: None,
     ) -> None:
         """`blocks` decompresses the file. It runs to its end here, so that no part of a corrupt file is ever used.
 
+        `damaged` is raised, here or during an iteration, if a part would exceed `PART_BYTES_MAX`.
         `on_block` receives the file's content once. `whole_bytes_max` raises the size up to which it is one part.
         """
-        self.size = 0
-        kept, copy = BytesIO(), None
+        self.size, self._damaged = 0, damaged
+        kept, copy, since_boundary = BytesIO(), None, 0
         for block in blocks():
+            since_boundary = 0 if _BOUNDARY in block else since_boundary + len(block)
+            self._check_part(since_boundary)
             on_block(block)
             self.size += len(block)
             if self.size <= max(whole_bytes_max, WHOLE_BYTES_MAX):
@@ -93,6 +99,7 @@ class FileParts:
         pending, due = bytearray(), PART_BYTES
         for block in self._blocks():
             pending += block
+            self._check_part(len(pending))
             if len(pending) < due:
                 continue
             end = pending.rfind(_BOUNDARY)
@@ -102,6 +109,10 @@ class FileParts:
             else:
                 due = 2 * len(pending)  # Keeps the work linear.
         yield bytes(pending)
+
+    def _check_part(self, size: int) -> None:
+        if size > PART_BYTES_MAX:
+            raise self._damaged(f"has more than {PART_BYTES_MAX:,} bytes in a row that can't be split into records")
 
 
 def _is_part(content: bytes) -> bool:

@@ -12,7 +12,6 @@
 Amounts are exact fractions until each line of the bill is rounded, half up. The total is the sum of the lines.
 """
 
-import tomllib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
@@ -25,7 +24,9 @@ from msgspec import Struct
 
 from keycluster.cluster.schema.operation import Service
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.host.files import read_file
 from keycluster.host.text import read_text
+from keycluster.host.toml_text import parse_toml
 from keycluster.node.audit.record import REFUSALS
 from keycluster.node.audit_tools.reading.call_counts import NO_OPERATION
 from keycluster.node.audit_tools.reading.filters import NeverMatches, operations_named
@@ -104,23 +105,19 @@ class Bill:
 
 def load_prices(path: Path) -> Prices:
     """Reads and validates a price file. Raises OSError and `PricesMalformed`."""
-    with path.open("rb") as file:
-        content = file.read(PRICES_BYTES_MAX + 1)
     try:
-        return parse_prices(content)
+        return parse_prices(read_file(path, PRICES_BYTES_MAX))
     except PricesMalformed as error:
         raise PricesMalformed(f"{path}: {error}") from None
 
 
 def parse_prices(content: bytes) -> Prices:
     """Parses a price file's content. Raises `PricesMalformed`, whose message doesn't name the file."""
-    if len(content) > PRICES_BYTES_MAX:
-        raise PricesMalformed(f"longer than {PRICES_BYTES_MAX:,} bytes")
     try:
         # Parse as Decimal: 0.1 has no exact value as a float.
-        table = tomllib.loads(read_text(content), parse_float=Decimal)
+        table = parse_toml(read_text(content), parse_float=Decimal)
         prices = msgspec.convert(table, Prices)
-    except (ValueError, ArithmeticError, RecursionError) as error:  # msgspec's and tomllib's errors are ValueErrors.
+    except (ValueError, ArithmeticError) as error:  # msgspec's errors are ValueErrors.
         raise PricesMalformed(str(error).replace("`$.", "`")) from None
     for trouble in _troubles(prices):
         raise PricesMalformed(trouble)

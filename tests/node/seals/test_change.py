@@ -98,7 +98,7 @@ def test_the_rest_of_the_configuration_stays_as_written() -> None:
         (BY_KEY_FILE, PASSPHRASE, OLD, b"short", "12 to"),
         (BY_KEY_FILE, SealConfig(SealKind.KEY_FILE, DATA / "new.key"), OLD, NEW, "inside the data directory"),
         (BY_KEY_FILE, SealConfig(SealKind.KEY_FILE, FILE), OLD, NEW, "not a seal"),
-        ('seal = { kind = "passphrase" }', KEY_FILE, OLD, NEW, "one setting per line"),
+        ('seal = { kind = "passphrase" }', KEY_FILE, OLD, NEW, "give each seal one"),
     ],
 )
 def test_a_mistake_changes_no_file(table: str, wanted: SealConfig, old: bytes, new: bytes, complaint: str) -> None:

@@ -24,6 +24,8 @@ from keycluster.cli.region.setup.certificates import is_valid_for
 from keycluster.cli.region.setup.plan import Goal, Plan
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreFailed
 from keycluster.cluster.schema.region.public_address import host_and_port
+from keycluster.host.files import read_file
+from keycluster.host.text import read_text
 from keycluster.node.archive.names import REGION_DIRECTORY
 from keycluster.node.config import NodeConfig
 from keycluster.node.membership.joining import JoinFailed, preview_region
@@ -203,7 +205,7 @@ def _check_certificate(plan: Plan) -> Iterator[Finding]:
     if paths is None or plan.public_address is None:
         return
     host, _ = host_and_port(plan.public_address)
-    if not is_valid_for(paths.certificate.read_bytes(), host):
+    if not is_valid_for(read_text(read_file(paths.certificate), lenient=True).encode(), host):
         only = "that works only if the load balancer presents a certificate of its own"
         yield warning(f"{paths.certificate} isn't valid for {host}: {only}")
 

@@ -1,9 +1,10 @@
 """Formats a node's configuration with a comment on each setting that an operator may want to change."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
-from keycluster.node.settings.toml_file import toml_line
+import tomlkit
+from tomlkit.items import Table
 
 _HEAD: Final = """\
 # A Keycluster node, as `keycluster setup` configured it. Setup never replaces this file. Keep secrets out of it.
@@ -35,29 +36,19 @@ _COMMENTS: Final = {
 
 def config_text(table: Mapping[str, Any]) -> str:
     """Returns TOML with the plain settings first, and then the tables in their order."""
-    lines = [_HEAD, "\n", *_settings({name: value for name, value in table.items() if not _is_table(name, value)}, "")]
-    for name, value in table.items():
-        if _is_table(name, value):
-            lines += ["\n", *_comment(name)]
-            if name == "seal":
-                lines.append("\n".join("[[seal]]\n" + "".join(_settings(seal, "seal.")) for seal in value))
-            else:
-                lines += [f"[{name}]\n", *_settings(value, f"{name}.")]
-    return "".join(lines)
+    tables = {name: value for name, value in table.items() if isinstance(value, dict | list)}
+    plain = {name: value for name, value in table.items() if name not in tables}
+    parts = [_HEAD, _commented(plain, "").as_string()]
+    for name, value in tables.items():
+        text = tomlkit.dumps({name: _commented(value, f"{name}.") if isinstance(value, dict) else value})
+        parts.append(f"# {_COMMENTS[name]}\n{text}" if name in _COMMENTS else text)
+    return "\n".join(parts)
 
 
-def _is_table(name: str, value: object) -> bool:
-    return name == "seal" or isinstance(value, dict)
-
-
-def _settings(table: Mapping[str, Any], prefix: str) -> Iterator[str]:
-    for name, value in table.items():
-        yield from _comment(prefix + name)
-        if isinstance(value, dict):
-            yield from (toml_line(f"{name}.{inner}", text) for inner, text in value.items())
-        else:
-            yield toml_line(name, value)
-
-
-def _comment(place: str) -> list[str]:
-    return [f"# {_COMMENTS[place]}\n"] if place in _COMMENTS else []
+def _commented(settings: Mapping[str, Any], prefix: str) -> Table:
+    table = tomlkit.table()
+    for name, value in settings.items():
+        if comment := _COMMENTS.get(prefix + name):
+            table.add(tomlkit.comment(comment))
+        table.add(name, value)
+    return table

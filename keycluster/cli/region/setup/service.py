@@ -15,6 +15,8 @@ from keycluster.cli.common.installation import CONFIG, DATA, SYSTEM_PATH, templa
 from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cluster.environment import ROUTE, Disk
 from keycluster.host.dialling import proxy
+from keycluster.host.files import read_file
+from keycluster.host.text import read_text
 from keycluster.node.config import NodeConfig
 from keycluster.node.daemon.service_variables import replace_environment
 from keycluster.node.daemon.users import Identity
@@ -98,7 +100,7 @@ def install_service(config: NodeConfig, added: Sequence[str], disk: Disk) -> Non
     """Installs the unit unless it exists. Its drop-in gains `added`, and loses the lines that `config` doesn't need."""
     if not is_packaged():
         _install(UNITS / f"{UNIT}.service", template(f"{UNIT}.service"), disk)
-    allowed = {*(disk.read(UNITS / _DROP_IN) or b"").decode().splitlines(), *added}
+    allowed = {*read_text(disk.read(UNITS / _DROP_IN) or b"", lenient=True).splitlines(), *added}
     allowed |= _renewed(config, allowed)
     reset_drop_in([line for line in _needed_settings(config) if line in allowed], disk)
     _run("systemctl", "daemon-reload")
@@ -115,7 +117,7 @@ def reset_drop_in(settings: Sequence[str], disk: Disk) -> None:
 def missing_settings(config: NodeConfig) -> list[str]:
     """Returns the configuration's `path_settings` that no drop-in has."""
     drop_ins = (UNITS / _DROP_IN).parent.glob("*.conf")
-    present = {line for path in drop_ins for line in path.read_text(errors="replace").splitlines()}
+    present = {line for path in drop_ins for line in read_text(read_file(path), lenient=True).splitlines()}
     return [line for line in _needed_settings(config) if line not in present | _renewed(config, present)]
 
 
@@ -183,7 +185,7 @@ def _install(path: Path, text: str, disk: Disk) -> None:
         path.parent.mkdir(exist_ok=True)
         path.parent.chmod(0o755)
         disk.replace(path, text.encode())
-    if path.read_text() == text:
+    if read_file(path) == text.encode():
         path.chmod(0o644)
 
 

@@ -115,7 +115,20 @@ def test_a_large_file_is_decompressed_once_if_a_temporary_file_can_hold_it(tmp_p
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "absent" if fault == "no directory" else tmp_path))
     monkeypatch.setattr(parts, "TEMPORARY_BYTES_MAX", 29 if fault == "too large" else 30)
     blocks, calls = [b"a" * 10, b"b" * 10, b"c" * 10], []
-    file = parts.FileParts(lambda: calls.append(1) or iter(blocks))
+    file = parts.FileParts(lambda: calls.append(1) or iter(blocks), damaged=DamagedFile)
     assert list(file) == list(file) == [b"".join(blocks)]
     assert len(calls) == passes
     assert not list(tmp_path.iterdir())
+
+
+def test_a_padded_file_is_damaged(tmp_path):
+    (tmp_path / "file").write_bytes(gzip.compress(b" " * (1 << 20)) * 400)
+    with pytest.raises(DamagedFile, match="more than 67,108,864 bytes in a row"):
+        files.TrailFile(DirectorySource(tmp_path), "file", ALWAYS.end).parts()
+
+
+def test_false_boundaries_do_not_lift_the_limit_of_a_part(monkeypatch):
+    monkeypatch.setattr(parts, "PART_BYTES_MAX", 4 << 20)
+    block = b',{"additionalEventData":'.ljust(1 << 18)
+    with pytest.raises(DamagedFile, match="bytes in a row"):
+        list(parts.FileParts(lambda: iter([block] * 20), damaged=DamagedFile))

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.node.audit_tools.reading.lifecycles import Month
-from keycluster.node.audit_tools.reading.prices import Prices, PricesMalformed, make_bill, parse_prices
+from keycluster.node.audit_tools.reading.prices import Prices, PricesMalformed, load_prices, make_bill, parse_prices
 from keycluster.node.audit_tools.reading.usage import CallCount, Key, KeyHours, Usage
 
 FILE = b"""
@@ -87,7 +87,7 @@ def test_no_amount_is_off_by_more_than_half_a_unit(calls: int, price: Decimal, p
         ((b'"Sign"', b'"*"'), "families.asymmetric.operations: symmetric has '*' too"),
         ((b"key_month = 1.00", b"key_month = "), "Invalid value"),
         ((b"USD", b"\xff"), "UTF-8"),
-        ((b"1.00", b"1.00 #" + b"x" * 70_000), "longer than 65,536 bytes"),
+        ((b"key_month", b"a." * 20_000 + b"a"), "dotted key"),
     ],
 )
 def test_mistakes_in_a_price_file_are_named(change: tuple[bytes, bytes], said: str) -> None:
@@ -96,6 +96,12 @@ def test_mistakes_in_a_price_file_are_named(change: tuple[bytes, bytes], said: s
     with pytest.raises(PricesMalformed, match=r"\A.*\Z") as refused:
         parse_prices(FILE.replace(*change, 1))
     assert said in str(refused.value)
+
+
+def test_a_price_file_has_a_limit(tmp_path) -> None:
+    (tmp_path / "prices").write_bytes(FILE + b"#" * 70_000)
+    with pytest.raises(OSError, match="longer than 65,536 bytes"):
+        load_prices(tmp_path / "prices")
 
 
 @given(st.binary(max_size=50))

@@ -11,7 +11,9 @@ from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKU
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.hsm.token.pkcs11.module import Module
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
-from keycluster.node.settings.device import DeviceConfig, device_lines
+from keycluster.node.settings import device
+from keycluster.node.settings.device import DeviceConfig
+from keycluster.node.settings.toml_file import write_toml
 
 TOKEN = "device"
 PIN, OFFICER_PIN = "user-pin-1", "officer-pin-1"
@@ -28,12 +30,13 @@ def device_config(folder: Path, module: str | Path, variables: dict[str, str]) -
 
 
 def device_table(config: DeviceConfig) -> str:
-    return "".join(device_lines(config))
+    return "\n" + write_toml({"device": device.device_table(config)})
 
 
 def seal_table(config: DeviceConfig, key: str) -> str:
-    lines = (line for line in device_lines(config) if line.startswith(("module", "token", "pin_file", "variables")))
-    return f'[seal]\nkind = "pkcs11"\nkey = "{key}"\n{"".join(lines)}'
+    settings = device.device_table(config).items()
+    shared = {name: value for name, value in settings if name in ("module", "token", "pin_file", "variables")}
+    return write_toml({"seal": {"kind": "pkcs11", "key": key, **shared}})
 
 
 def put_keys(config: DeviceConfig, *keys: str) -> None:
