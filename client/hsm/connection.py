@@ -58,8 +58,6 @@ class Connection:
         self.tls = tls
         self.login = 0
         """The sequence number of the client's login that is in effect on this connection, or 0 for none."""
-        self.link_version = 0
-        """The member's protocol version, which is known once the client has logged in."""
         self._splitter = FrameSplitter(FRAME_BYTES_MAX)
         deadline = monotonic() + timeout_s
         host, _, port = member.address.rpartition(":")

@@ -2,8 +2,6 @@
 
 An application connects with a certificate that names one crypto user. The certificate alone lets it list that user's
 objects, except private data objects. Everything else also needs the user's password.
-
-These requests need at least version 2 of the HSM link protocol.
 """
 
 from enum import StrEnum
@@ -13,6 +11,7 @@ from msgspec import Meta
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import (
+    HSM_LINK_VERSION,
     Content,
     Done,
     HsmMessage,
@@ -55,7 +54,7 @@ CryptoUserName = Annotated[str, Meta(pattern=CRYPTO_USER_PATTERN)]
 MechanismList = Annotated[tuple[Annotated[int, Meta(ge=0, le=2**32 - 1)], ...], Meta(max_length=MECHANISMS_MAX)]
 """The mechanisms that a key allows (CKA_ALLOWED_MECHANISMS, `hsm_allowed_mechanisms.py`).
 
-Empty means the default. Link version 2 ignores it.
+Empty means the default.
 """
 
 _LOGGED_IN: Final = (HsmRole.CRYPTO_USER,)
@@ -64,10 +63,7 @@ _MEMBER: Final = (HsmRole.MEMBER,)
 
 
 class ContentType(StrEnum):
-    """The kind of a stored object that isn't a private or secret key: a certificate, a public key or data.
-
-    Version 2 of the HSM link protocol supports only certificates.
-    """
+    """The kind of a stored object that isn't a private or secret key: a certificate, a public key or data."""
 
     CERTIFICATE = "certificate"
     PUBLIC_KEY = "public-key"
@@ -179,15 +175,15 @@ class ListObjects(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.APPLICATION, HsmRole.CRYPTO_USER, HsmRole.OFFICER)
 
     after: Annotated[bytes, Meta(max_length=16)] = b""
-    link_version: int = 2
-    """The caller's protocol version. Objects that it couldn't decode are left out."""
+    link_version: int = HSM_LINK_VERSION
+    """The caller's link version. Without it, a member of release 0.6.0 leaves out the newer kinds of object."""
 
 
 class Objects(HsmMessage, frozen=True, gc=False):
     objects: tuple[ObjectInfo, ...]
     """One page of objects. Fewer than `OBJECTS_PER_PAGE` means that there are no more."""
     is_complete: bool = True
-    """Whether the list is complete: false if other members may have objects that this one lacks. Link version 4."""
+    """Whether the list is complete: false if other members may have objects that this one lacks."""
 
 
 class GenerateKey(HsmRequest, frozen=True, gc=False):
@@ -244,10 +240,7 @@ class StoreCertificate(HsmRequest, frozen=True, gc=False):
 
 
 class StoreObject(HsmRequest, frozen=True, gc=False):
-    """Stores a certificate, a public key (SubjectPublicKeyInfo, DER) or data. The response is an `ObjectInfo`.
-
-    The request needs version 3 of the HSM link protocol.
-    """
+    """Stores a certificate, a public key (SubjectPublicKeyInfo, DER) or data. The response is an `ObjectInfo`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
 
@@ -261,10 +254,7 @@ class StoreObject(HsmRequest, frozen=True, gc=False):
 
 
 class CopyKey(HsmRequest, frozen=True, gc=False):
-    """Copies a key that the user owns, with the same or tighter restrictions. The response is an `ObjectInfo`.
-
-    The request needs version 3 of the HSM link protocol.
-    """
+    """Copies a key that the user owns, with the same or tighter restrictions. The response is an `ObjectInfo`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
 
@@ -377,8 +367,7 @@ class DeleteCryptoUser(HsmRequest, frozen=True, gc=False):
 class SetUserOption(HsmRequest, frozen=True, gc=False):
     """Allows or forbids an optional mechanism (`UserOption`) for one crypto user.
 
-    The response (`Spread`) lists the members that haven't acknowledged the update. The request needs version 3 of the
-    HSM link protocol.
+    The response (`Spread`) lists the members that haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -420,7 +409,7 @@ class MaskingState(HsmMessage, frozen=True, gc=False):
     is_enabled: bool
     """Whether the responding member has the masking keys for application keys."""
     keys: tuple[tuple[int, str], ...] = ()
-    """The generation and purpose of each masking key that the responding member has. Link version 3."""
+    """The generation and purpose of each masking key that the responding member has."""
     is_unrestricted: bool = False
     """Whether its token has a masking key of release 0.2.0, which allows every mechanism."""
 

@@ -1,7 +1,4 @@
-"""The requests and records for HSM backups, and for M-of-N approval of commands (formats.md, "HSM link").
-
-They need at least version 2 of the HSM link protocol.
-"""
+"""The requests and records for HSM backups, and for M-of-N approval of commands (formats.md, "HSM link")."""
 
 from typing import Annotated, ClassVar, Final
 
@@ -85,7 +82,7 @@ class BackupPart(HsmMessage, frozen=True, gc=False):
 class ConfirmBackup(HsmRequest, frozen=True, gc=False):
     """Tells an HSM node that the client has verified and saved a backup, so that the keys in it count as backed up.
 
-    The response is empty (`Done`). The request needs version 4 of the HSM link protocol.
+    The response is empty (`Done`).
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -96,8 +93,7 @@ class ConfirmBackup(HsmRequest, frozen=True, gc=False):
 class SetBackupStore(HsmRequest, frozen=True, gc=False):
     """Sets the directory or bucket for automatic backups and their retention, or turns them off.
 
-    The response (`Spread`) lists the members that haven't acknowledged the update. The request needs version 4 of the
-    HSM link protocol.
+    The response (`Spread`) lists the members that haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -108,10 +104,7 @@ class SetBackupStore(HsmRequest, frozen=True, gc=False):
 
 
 class BackupState(HsmMessage, frozen=True, gc=False):
-    """One member's report on whether its keys are backed up, and whether automatic backups work.
-
-    Members send it from version 4 of the HSM link protocol on.
-    """
+    """One member's report on whether its keys are backed up, and whether automatic backups work."""
 
     keys_without_backup: int
     exposed_keys: int

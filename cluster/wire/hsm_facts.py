@@ -49,8 +49,7 @@ class FactKind(IntEnum):
     """Data of another service of the HSM node, such as KMIP's, which encrypts it. The name's prefix says which
     service. A release that doesn't know a prefix stores and forwards the record without reading it."""
     REVOCATION = 6
-    """Revokes KMIP client certificates. A member of link version 1 can't decode this kind, so it can't open a store
-    that has one, and the others exchange no records with it once there is one. The same holds for all later kinds."""
+    """Revokes KMIP client certificates."""
     CRYPTO_USER = 7
     """A crypto user's record, named by the user name."""
     APPLICATION_OBJECT = 8
@@ -69,8 +68,7 @@ class FactKind(IntEnum):
     QUORUM = 13
     """The officers who must approve commands (`hsm_custody.py`). Only a member may sign it."""
     VERSION_3 = 14
-    """States that all members have link version 3. It is empty, and precedes every record that version 2 can't decode
-    or wouldn't enforce."""
+    """An empty record that earlier releases wrote once all members had link version 3. It has no effect."""
     USER_OPTION = 15
     """Turns a `UserOption` on or off, named by the crypto user ‖ `/` ‖ the option."""
     ROTATION = 20
@@ -81,13 +79,6 @@ class FactKind(IntEnum):
     """A member's notice that it is about to switch to a new CA (`hsm_rotation.py`), named by that CA's id."""
     DEVICE_KEY = 23
     """The current `DeviceKey`. The record's version is the adoption's *serial*. Only a member may sign it."""
-
-    @property
-    def link_version(self) -> int:
-        """The first version of the HSM link protocol that can decode this kind of record."""
-        if self is FactKind.DEVICE_KEY:
-            return 5
-        return 1 if self < FactKind.REVOCATION else 2 if self < FactKind.VERSION_3 else 3
 
 
 class Fact(HsmMessage, frozen=True, gc=False):
@@ -120,11 +111,7 @@ class MemberFact(Struct, frozen=True, array_like=True):
 
 
 class SuspensionFact(MemberFact, frozen=True, array_like=True):
-    """A membership record that can suspend an HSM node: the node leaves the cluster and stops serving, but keeps keys.
-
-    A node that predates version 4 of the HSM link protocol treats a suspension as an ordinary removal, and
-    destroys its keys.
-    """
+    """A membership record that can suspend an HSM node: it leaves the cluster and stops serving, but keeps its keys."""
 
     is_suspended: bool = False
 
@@ -166,7 +153,7 @@ class ObjectFact(Struct, frozen=True, array_like=True, omit_defaults=True):
     is_imported: bool
     created_at: int
     mechanisms: tuple[int, ...] = ()
-    """The key's CKA_ALLOWED_MECHANISMS. This and the later fields need link version 3."""
+    """The key's CKA_ALLOWED_MECHANISMS."""
     decrypts_pkcs1: bool = False
     content_type: ContentType = ContentType.CERTIFICATE
     """Whether the object is a certificate, a public key or data. Applies only if `key_type` is None."""
@@ -174,11 +161,6 @@ class ObjectFact(Struct, frozen=True, array_like=True, omit_defaults=True):
     @property
     def is_certificate(self) -> bool:
         return self.key_type is None and self.content_type is ContentType.CERTIFICATE
-
-    @property
-    def link_version(self) -> int:
-        """The oldest version of the HSM link protocol with which a client can decode this object in a listing."""
-        return self.key_type.link_version if self.key_type else 2 if self.is_certificate else 3
 
     def __repr__(self) -> str:
         return f"ObjectFact(owner={self.owner!r}, key_type={self.key_type})"
@@ -193,8 +175,7 @@ class UserOptionFact(Struct, frozen=True, array_like=True):
 class SharedCertificate(Struct, frozen=True, array_like=True):
     """Records the label under which a crypto user sees the certificate of a key that another user has shared.
 
-    The record exists only if the certificate's label differs from the key's label. It needs version 3 of the HSM link
-    protocol.
+    The record exists only if the certificate's label differs from the key's label.
     """
 
     name: bytes
@@ -276,4 +257,4 @@ class DeviceMaterialFact(KeyFact, frozen=True, array_like=True):
     """The record of a material that needs a device key. Other materials' records lack the last field."""
 
     device_key: DeviceKey | None = None
-    """The device key that encrypts each of this material's ciphertexts again. Link version 5."""
+    """The device key that encrypts each of this material's ciphertexts again."""

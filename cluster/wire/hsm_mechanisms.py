@@ -33,11 +33,6 @@ class KeyType(StrEnum):
     HMAC = "hmac"
 
     @property
-    def link_version(self) -> int:
-        """The first version of the HSM link protocol whose nodes and clients can decode this key type."""
-        return 3 if self in (KeyType.SECP256K1, KeyType.HMAC) else 2
-
-    @property
     def bits(self) -> int:
         return int(self.partition("-")[2] or (8 * HMAC_KEY_BYTES if self is KeyType.HMAC else 256))
 
@@ -119,7 +114,6 @@ class Mechanism(StrEnum):
     """Encrypts `data` with `nonce` and `aad`. The result is ciphertext ‖ tag 16."""
     AES_GCM_DECRYPT = "aes-gcm-decrypt"
     """Decrypts ciphertext ‖ tag 16 with `nonce` and `aad`."""
-    # Link version 3.
     RSA_PKCS1_DECRYPT = "rsa-pkcs1-decrypt"
     """Decrypts `data`. For bad padding, a token either fails or returns random bytes (implicit rejection)."""
     AES_CBC_ENCRYPT = "aes-cbc-encrypt"

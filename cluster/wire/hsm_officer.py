@@ -85,7 +85,7 @@ class MemberStatus(HsmMessage, frozen=True, gc=False):
     is_reached: bool
     """Whether the responding member has a connection to this one. True for the responding member itself."""
     unsynced_s: float = 0.0
-    """The time since the responding member last fetched this one's records, or since it started. Link version 3."""
+    """The time since the responding member last fetched this one's records, or since it started."""
 
 
 class ClientKind(StrEnum):
@@ -100,7 +100,7 @@ class UserStatus(HsmMessage, frozen=True, gc=False):
     client: str
     """The certificate name of the client that is logged in here as this user. Empty if there is none."""
     expires_s: int | None = None
-    """The effective expiry of that client's certificate, in seconds since 1970. Link version 4."""
+    """The effective expiry of that client's certificate, in seconds since 1970."""
 
 
 class HsmStatus(HsmMessage, frozen=True, gc=False):
@@ -128,22 +128,20 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     unbudgeted: int = 0
     """The number of keys for which this member hasn't yet received a share of the encryption budget."""
     counts: dict[str, int] = field(default_factory=dict)
-    """The number of objects of each kind (`Counted`). Link version 3."""
+    """The number of objects of each kind (`Counted`)."""
     coordinators: tuple[NodeId, ...] = ()
-    """The members that have begun a rotation that may still take effect. Link version 3."""
+    """The members that have begun a rotation that may still take effect."""
     store_verified: int = 0
-    """The time of the last verification that its store passed, in nanoseconds since 1970. 0 before release 0.5.0."""
+    """The time of the last verification that its store passed, in nanoseconds since 1970."""
     store_warning: str = ""
     is_suspended: bool = False
-    """Whether the member is removed, but still has its keys. Link version 4."""
+    """Whether the member is removed, but still has its keys."""
     time: int = 0
-    """The member's clock, in nanoseconds since 1970. 0 before link version 4."""
+    """The member's clock, in nanoseconds since 1970."""
     client_expiries_s: dict[str, int] = field(default_factory=dict)
-    """The earliest effective expiry of an unrevoked certificate, by `ClientKind`. Link version 4."""
+    """The earliest effective expiry of an unrevoked certificate, by `ClientKind`."""
     backups: BackupState | None = None
-    """The state of the member's backups. None before link version 4."""
     device_keys: DeviceKeyState = field(default_factory=DeviceKeyState)
-    """Empty before link version 5."""
     key_files_on_data_disk: tuple[str, ...] = ()
     """The files with which the thief of the member's data disk could unseal it. Empty before link version 6."""
 
@@ -175,8 +173,7 @@ class DeleteUser(HsmRequest, frozen=True, gc=False):
 class RecordCertificate(HsmRequest, frozen=True, gc=False):
     """Adds a KMIP client certificate, issued by the officer, to the HSM cluster's replicated records.
 
-    The response (`Spread`) lists the members that haven't acknowledged the update. The request needs version 2 of the
-    HSM link protocol.
+    The response (`Spread`) lists the members that haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -188,8 +185,7 @@ class RecordCertificate(HsmRequest, frozen=True, gc=False):
 class RevokeCertificate(HsmRequest, frozen=True, gc=False):
     """Permanently revokes the KMIP client certificate with this serial number.
 
-    The response (`Spread`) lists the members that haven't acknowledged the update. The request needs version 2 of the
-    HSM link protocol.
+    The response (`Spread`) lists the members that haven't acknowledged the update.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -225,7 +221,7 @@ class ReadAccessRecords(HsmRequest, frozen=True, gc=False):
     """Reads a page of a member's records of users, credentials, key sharing, revocations and deletions.
 
     During a network partition, the officer forwards these records to the members on the other side with
-    `RelayAccessRecords`. The response is a `Facts`. The request needs version 3 of the HSM link protocol.
+    `RelayAccessRecords`. The response is a `Facts`.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -239,7 +235,7 @@ class RelayAccessRecords(HsmRequest, frozen=True, gc=False):
     The officer reads the records from the first node, and sends this request to the second. The records cover users,
     credentials, key sharing, revocations and deletions. Each record must be signed by a current member, which has
     already checked any M-of-N approval. So this request needs no approval, and gives the officer no new power. The
-    response is a `Taken`. The request needs version 3 of the HSM link protocol.
+    response is a `Taken`.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -299,7 +295,7 @@ class Introduce(HsmRequest, frozen=True, gc=False):
     """Sends the calling HSM node's membership record to a cluster member that may not know the caller yet.
 
     The record is signed by the officer. That signature authorises the request, so the caller needs no other permission.
-    The response is empty (`Done`). The request needs version 2 of the HSM link protocol.
+    The response is empty (`Done`).
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = ()
@@ -318,7 +314,7 @@ class ReadFacts(HsmRequest, frozen=True, gc=False):
     after: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
     """The position of the last record that the caller has already read."""
     without_objects: bool = False
-    """Leaves out KMIP objects, which may be many. Link version 1 ignores this."""
+    """Leaves out KMIP objects, which may be many."""
     link_version: int = 1
     """The caller's link version."""
     ca_id: bytes = b""
@@ -359,7 +355,7 @@ class ConfirmCopies(HsmRequest, frozen=True, gc=False):
 
     A node that was removed from the cluster sends this request before erasing its own keys. The request lists the
     records without their content. The response is `Done` if the receiver has each record in the same or a later
-    version, and otherwise the error `TOO_FEW_COPIES`. The request needs version 4 of the HSM link protocol.
+    version, and otherwise the error `TOO_FEW_COPIES`.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
@@ -401,15 +397,14 @@ class LoggedIn(HsmMessage, frozen=True, gc=False):
 class ReadMembers(HsmRequest, frozen=True, gc=False):
     """Lets a client discover the cluster's members, by reading their officer-signed membership records.
 
-    The response covers all current members. It also covers any removed member that the client lists in `known`. The
-    request needs version 2 of the HSM link protocol.
+    The response covers all current members. It also covers any removed member that the client lists in `known`.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.APPLICATION, HsmRole.CRYPTO_USER)
 
     known: Annotated[tuple[NodeId, ...], Meta(max_length=MEMBER_RECORDS_MAX // 2)]
     anchor_id: bytes = b""
-    """The SHA-256 digest of a region's trust anchor. Link version 3."""
+    """The SHA-256 digest of a region's trust anchor."""
 
 
 class Members(HsmMessage, frozen=True, gc=False):
@@ -421,7 +416,7 @@ class Members(HsmMessage, frozen=True, gc=False):
 class ReadHealth(HsmRequest, frozen=True, gc=False):
     """Reads the part of a member's status that its monitoring port also shows.
 
-    The request needs version 3 of the HSM link protocol, or version 6 if another member sends it.
+    Another member may send it from link version 6 on.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.MEMBER)
@@ -436,7 +431,7 @@ class Health(HsmMessage, frozen=True, gc=False):
         dict[Annotated[str, Meta(max_length=64)], Annotated[int, Meta(ge=0, le=2**31 - 1)]], Meta(max_length=64)
     ]
     keys_without_backup: Annotated[int, Meta(ge=0, le=2**31 - 1)] | None = None
-    """The number of the member's keys that no backup is known to have. None before link version 4."""
+    """The number of the member's keys that no backup is known to have."""
     has_automatic_backups: bool = False
     """Whether automatic backups are turned on, and work."""
 

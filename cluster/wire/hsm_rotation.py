@@ -1,7 +1,4 @@
-"""The requests and records of a rotation, which replaces the HSM cluster's CA and the masking keys.
-
-They need at least version 3 of the HSM link protocol.
-"""
+"""The requests and records of a rotation, which replaces the HSM cluster's CA and the masking keys."""
 
 from typing import Annotated, ClassVar, Final
 
@@ -96,8 +93,6 @@ class ContinueRotation(HsmRequest, frozen=True, gc=False):
 
     certificate: Der
     """The member's certificate from the new CA."""
-    awaited: Annotated[tuple[NodeId, ...], Meta(max_length=MEMBERS_MAX)] = ()
-    """An unused list of members, which release 0.4.0 still sends."""
 
 
 class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):
@@ -115,7 +110,7 @@ class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):
 class KeepSuspendedKeys(HsmRequest, frozen=True, gc=False):
     """Tells an HSM node to copy any missing keys from `node`, a former member that kept its keys when it was removed.
 
-    The response is empty (`Done`). The request needs version 4 of the HSM link protocol.
+    The response is empty (`Done`).
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)

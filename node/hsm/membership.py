@@ -14,6 +14,7 @@ from keycluster.cluster.wire.hsm import (
     HsmRefusal,
     HsmRole,
     Spread,
+    check_link_version,
 )
 from keycluster.cluster.wire.hsm_facts import (
     MEMBERS_EVER_MAX,
@@ -49,7 +50,7 @@ from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.durability import require_durable
 from keycluster.node.hsm.state.expiries import ClientExpiries
 from keycluster.node.hsm.state.log import HsmLog
-from keycluster.node.hsm.state.peer_connections import OUTDATED_TEXT, PeerConnections
+from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import UNFINISHED_TEXT, MemberIdentity, ReplicatedState
 from keycluster.node.hsm.state.retired_cas import check_issuer
 from keycluster.node.hsm.state.rotation_attempts import RotationAttempts
@@ -113,7 +114,8 @@ class MembershipCommands:
         if not self._others.has_caught_up:
             if self._others.responding:
                 return CATCHING_UP
-            return "no other member has responded since startup: start one, or remove those that are lost"
+            silent = "no other member has responded since startup: start one, or remove those that are lost"
+            return self._others.outdated or silent
         if self._others.is_cut_off:
             return (
                 f"cut off from other members for more than {self._others.cut_off_s:,.0f} s (cut_off_seconds): "
@@ -291,11 +293,11 @@ class MembershipCommands:
         members = tuple(fact for fact, _ in self._sharing.members().values())
         chain, is_member, public_key = self._sharing.chain, client.role is not HsmRole.OFFICER, client.public_key
         rotations, caller = chain.after(request.ca_id) if is_member else (), self._living_member(public_key)
+        if is_member:  # Even a removed one: an older release may take its suspension for an order to erase its keys.
+            check_link_version(client.name, request.link_version)
         if is_member and caller is None:
             return Facts(members, (), request.after, chain.id, rotations)  # So that it learns of its removal.
         is_trusted = caller is not None and self._sharing.trusts(caller, request.ca_id)  # Rule H3.
-        if is_member and request.link_version < self._sharing.store.link_version:
-            raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT)
         store, my_az = self._sharing.store, self.me.az
         in_other_az = any(m.identity_key == public_key and m.az != my_az for m in self._sharing.others().values())
 

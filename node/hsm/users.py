@@ -30,7 +30,6 @@ from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus,
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.passwords import Passwords
 from keycluster.node.hsm.state.expiries import effective_expiry_s
-from keycluster.node.hsm.state.member_reports import new_restriction
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.user_records import NO_EPOCH, U, account_permission, password_permission, stored_user
@@ -265,10 +264,10 @@ class PasswordLogins(ABC, Generic[U]):
         if base.name.startswith(KMIP_CLIENT):  # It has no password, and a `REVOCATION` record ends its certificates.
             records = []
         elif user.is_deleted:
-            records = new_restriction(sharing, account)
+            records = [account.restriction(sharing.store, sharing.me.node, sharing.sign)]
         else:
             lifts = [lift for each in (account, password) for lift in each.lifts(sharing.store, sharing.sign)]
-            records = [*lifts, *new_restriction(sharing, password)]
+            records = [*lifts, password.restriction(sharing.store, sharing.me.node, sharing.sign)]
         return await self._change(base, user, leap=max(OFFICER_LEAP, by_time), along_with=records)
 
     async def _change(self, base: UserSnapshot[U], user: U, *, leap: int, along_with: Sequence[Fact] = ()) -> Spread:

@@ -68,8 +68,7 @@ class CaChain:
     def ids(self) -> tuple[bytes, ...]:
         """The ids of all CAs that the HSM cluster has had, oldest first.
 
-        An HSM node sends one of these ids to tell its peers which CA it uses. Nodes on older releases (link protocol
-        version 2) know only the first CA and send no id, so the first CA's id is b"".
+        An HSM node sends one of these ids to tell its peers which CA it uses. The first CA's id is b"".
         """
         return b"", *map(ca_id, self.cas[1:])
 

@@ -93,9 +93,9 @@ class HsmLink:
             raise TypeError(f"{type(request).__name__} got an unexpected response: {type(given).__name__}")
         return given
 
-    async def log_in(self, user: str, password: str, *, supports_device_keys: bool = True) -> Session:
+    async def log_in(self, user: str, password: str) -> Session:
         """Logs in as `user`. Raises `HsmRefusal` or `LinkLost`."""
-        request = LogIn(user, password, supports_device_keys)
+        request = LogIn(user, password, supports_device_keys=True)
         return await self.ask(request, Session, deadline=trio.current_time() + LOG_IN_S_MAX)
 
     async def ask_all(

@@ -37,8 +37,6 @@ def accesses(state: StateReader, keyring: Keyring, store_id: str) -> Mapping[Nod
         log.warning("a custom key store can't be used at this node", store=store_id, reason=f"{reason}")
         return {}
     return {
-        member.node: HsmAccess(
-            member, access.tenant_ca, access.identity, access.passwords[0], access.supports_device_keys
-        )
+        member.node: HsmAccess(member, access.tenant_ca, access.identity, access.passwords[0])
         for member in access.members
     }

@@ -282,7 +282,7 @@ async def _log_in(
         check()
         try:
             deadline = trio.current_time() + HSM_S_MAX
-            session = await link.ask(LogIn(KMS_USER, password, access.supports_device_keys), Session, deadline=deadline)
+            session = await link.ask(LogIn(KMS_USER, password, supports_device_keys=True), Session, deadline=deadline)
         except HsmRefusal as refusal:
             if refusal.code is HsmCode.WRONG_PASSWORD and password != tried[-1]:
                 continue

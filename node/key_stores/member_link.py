@@ -23,7 +23,6 @@ from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Network, TlsIdentity
 from keycluster.cluster.wire.hsm import (
     KMS_USER,
-    OLD_REGION_TEXT,
     Content,
     GenerateRandom,
     HsmCode,
@@ -69,7 +68,6 @@ class HsmAccess:
     identity: TlsIdentity
     """The region's client certificate and key, issued by the tenant's CA."""
     password: str = field(repr=False)
-    supports_device_keys: bool = False
 
 
 class MemberLink:
@@ -168,7 +166,7 @@ class MemberLink:
                     access.member, network=self._network, identity=access.identity, tenant_ca=access.tenant_ca
                 ) as link:
                     scope.deadline = float("inf")
-                    await link.log_in(KMS_USER, access.password, supports_device_keys=access.supports_device_keys)
+                    await link.log_in(KMS_USER, access.password)
                     self.refusal = None
                     return await self._stay(link)
             except LinkLost as lost:
@@ -178,7 +176,7 @@ class MemberLink:
                 # Retry even after a wrong password. Repeating the same one doesn't lock the user, and this HSM may not
                 # have received the region's password change yet.
                 self.refusal = refusal.code
-                return f"login refused: {OLD_REGION_TEXT if refusal.code is HsmCode.NOT_ENABLED else refusal.code}"
+                return f"login refused: {refusal.code}"
         self.refusal = None
         return "the connection timed out"
 

@@ -13,10 +13,8 @@ import pytest
 from botocore.exceptions import BotoCoreError, ClientError
 
 from keycluster import SyncKeyClient
-from keycluster.cluster.wire.hsm import OLD_REGION_TEXT
 from keycluster.node.hsm.token.device.client import PROGRAM
 from tests.support.node.hsm.token.devices import copy_device, device_table, put_keys, softhsm_device
-from tests.support.processes import start_node
 from tests.support.region.dev_region import dev_region
 from tests.support.region.device_site import DeviceSite, store_key
 from tests.support.region.hsm_site import TENANT
@@ -156,38 +154,26 @@ def encrypt_when_connected(kms, key):
 
 
 def test_a_cluster_of_the_last_release_adopts_and_replaces_a_device_key(tmp_path, devices):
-    old = released_python("0.5.0")
+    old = released_python("0.6.0")
     with dev_region(tmp_path / "region", "--nodes", "1", python=old) as region, ExitStack() as stack:
         site, kms = DeviceSite(tmp_path, stack, {}), region.boto3(region.node("n1"))
         site.python = old
-        cluster, store = site.create_store(region.endpoints_file, kms)
+        _, store = site.create_store(region.endpoints_file, kms)
         key = store_key(kms, store)
         blobs = [encrypt_when_connected(kms, key)]
         site.run(f"backup new-key --shares 2/3 --shares-to shares {TENANT}")
 
-        def refusal():
-            return site.run(f"device adopt k1 --yes {TENANT}", 1)["error"]
-
-        site.python, old_config = sys.executable, (tmp_path / "b.toml").read_text()
-        restart(site, tmp_path, "a", devices["a"])
-        assert "b must first run release 0.6.0" in refusal()
-        restart(site, tmp_path, "b", devices["b"])
-        wait_until_healthy(site)
-        blobs.append(encrypt_when_connected(kms, key))
-        assert OLD_REGION_TEXT in refusal()
-
-        region.kill_node("n1")
-        region.restart_node("n1")
+        site.python = sys.executable
+        for name in "ab":
+            restart(site, tmp_path, name, devices[name])
+            wait_until_healthy(site)
         blobs.append(encrypt_when_connected(kms, key))
         for label in ("k1", "k2"):
-            # The region raises its version a moment after its start.
-            wait_for(
-                lambda label=label: site.run(f"device adopt {label} --yes {TENANT}", None).get("KeysWithoutDeviceKey")
-            )
+            assert site.run(f"device adopt {label} --yes {TENANT}")["KeysWithoutDeviceKey"]
             site.run(f"backup create {label}.backup {TENANT}")
             blobs.append(encrypt_when_connected(kms, key))
-        assert [len(blob) - len(blobs[0]) for blob in blobs] == [0, 0, 0, 32, 32]
-        assert blobs[3][37:49] != blobs[4][37:49], "the ids of the device keys"
+        assert [len(blob) - len(blobs[0]) for blob in blobs] == [0, 0, 32, 32]
+        assert blobs[2][37:49] != blobs[3][37:49], "the ids of the device keys"
         assert {kms.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in blobs} == {PLAINTEXT}
         for member in members(site):
             assert ([each["Label"] for each in member["DeviceKeys"]], member["KeysWithoutDeviceKey"]) == (
@@ -201,26 +187,3 @@ def test_a_cluster_of_the_last_release_adopts_and_replaces_a_device_key(tmp_path
             put_keys(device, "k1::absent")
         wait_for(lambda: all(each["DeviceKeys"][1]["Trouble"] and not each["Trouble"] for each in members(site)))
         assert [each["Label"] for each in site.run(f"status {TENANT}", 1)["MissingDeviceKeys"]] == ["k1"]
-
-        with dev_region(tmp_path / "late", "--nodes", "1", python=old) as late:
-            site.run(f"register {TENANT} --endpoints {late.endpoints_file}")
-            theirs = late.boto3(late.node("n1"))
-            created = theirs.create_custom_key_store(
-                CustomKeyStoreName="late",
-                CloudHsmClusterId=cluster,
-                TrustAnchorCertificate=(tmp_path / "tenant/ca.pem").read_text(),
-                KeyStorePassword="never checked",
-            )
-            theirs.connect_custom_key_store(CustomKeyStoreId=created["CustomKeyStoreId"])
-            wait_for(lambda: theirs.describe_custom_key_stores()["CustomKeyStores"][0]["ConnectionState"] == "FAILED")
-            assert OLD_REGION_TEXT in (late.folder / "dev.log").read_text()
-
-        site.python = old
-        assert "upgrade keycluster" in site.run("backup verify k2.backup", 1)["error"]
-        assert site.nodes["b"].stop() == 0
-        (tmp_path / "b.toml").write_text(old_config)
-        with start_node(
-            "b.toml", is_hsm=True, log=tmp_path / "old.out", program=(old, "-m", "keycluster"), cwd=tmp_path
-        ) as b:
-            assert b.wait(60) != 0
-        assert "Invalid enum value 23" in (tmp_path / "old.out").read_text()

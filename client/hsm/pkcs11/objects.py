@@ -21,7 +21,6 @@ from keycluster.client.hsm.pkcs11 import templates
 from keycluster.client.hsm.pkcs11.attributes import USAGE_ATTRIBUTES, Pkcs11Object, number, present
 from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template
 from keycluster.client.hsm.wrapping import wrap_key
-from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import Attributes, ContentType, ObjectInfo
 from keycluster.cluster.wire.hsm_attributes import Chosen, read_extra
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
@@ -183,14 +182,7 @@ class ObjectTable:
         mechanisms = templates.mechanisms_of(changes, stored.key_type)
         public_key = extra.public_key if is_persisting else None
         wanted = templates.stored_attributes(own, public_key, is_session_key=not attributes[CKA.TOKEN])
-        try:
-            return self._add(session, self._client.copy_key(stored.name, usage, wanted, mechanisms=mechanisms))
-        except HsmRefusal as refusal:
-            if refusal.code is not HsmCode.NOT_ENABLED or not is_persisting:
-                raise
-        # Java stores every key in this way. Members of release 0.3.0 can't copy, so the key moves to the token.
-        source.stored = self._write(stored, own, public_key)
-        return _handle(source.stored)
+        return self._add(session, self._client.copy_key(stored.name, usage, wanted, mechanisms=mechanisms))
 
     def _attach(self, created: Pkcs11Object, own: Chosen) -> int | None:
         """Pairs a newly created public key with the matching private key in the HSMs.

@@ -63,7 +63,7 @@ def old_material_lines(statuses: Statuses) -> list[str]:
     count = max((each.exposed_keys for each in backup_states(statuses).values()), default=0)
     text = (
         f"warning: key store keys that still encrypt with material from before the rotation: {count:,}. New material "
-        "needs a backup, and all members serving with release 0.5.0 or later and capacity in their tokens"
+        "needs a backup, and all members serving with capacity in their tokens"
     )
     return [text] if count else []
 

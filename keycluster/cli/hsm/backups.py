@@ -52,7 +52,6 @@ from keycluster.node.hsm.officer.backup_client import (
     fetch_backup,
     read_custody,
     set_backup_store,
-    upgraded_link,
 )
 from keycluster.node.hsm.officer.journal import JOURNAL_NAME, JournalEntry, entries_after, read_journal
 from keycluster.node.hsm.officer.restore import (
@@ -124,7 +123,7 @@ def new_key(options: argparse.Namespace, output: Output) -> int:
         latest_s = max([environment.clock.wall() // SECOND, *(entry.time for entry in journal)])
         version = max(latest_s + len(journal), 1 if current is None else current.version + 1)
         request = SetRecoveryKey(tenant.signer.say(FactKind.RECOVERY_KEY, RECORD_NAME, key, version=version))
-        async with upgraded_link(officer) as link:
+        async with officer.any_link() as link:
             await link.have_approved(request)
             shared.hand_out()  # Shares first: a cluster must never have a recovery key that nobody can reconstruct.
             try:

@@ -19,7 +19,7 @@ from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cli.common.secret_input import read_secret
 from keycluster.cli.hsm.expiries import expiry_text
-from keycluster.cli.hsm.kmip import check_may_restore, client_details, shut_out
+from keycluster.cli.hsm.kmip import client_details, shut_out
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, DeleteKey, Spread
@@ -124,10 +124,6 @@ def set_user(options: argparse.Namespace, output: Output) -> int:
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Outcome]:
         password = given or new_password(environment.entropy)
-        if options.user.startswith(KMIP_CLIENT):
-            await officer.learn_members()
-            async with officer.any_link() as link:
-                await check_may_restore(options.user, link)
         return password, await officer.update(SetPassword(options.user, password))
 
     value, line = {"User": options.user}, f"{options.user} has a new password"

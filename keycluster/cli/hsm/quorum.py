@@ -17,7 +17,7 @@ from keycluster.cluster.wire.hsm import Spread
 from keycluster.cluster.wire.hsm_custody import SetQuorum
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.officer.backup_client import read_custody, upgraded_link
+from keycluster.node.hsm.officer.backup_client import read_custody
 from keycluster.node.hsm.tenant import KnownCluster
 
 
@@ -40,7 +40,7 @@ def _change(quorum: Quorum, options: argparse.Namespace, output: Output) -> int:
         if missing:  # The member checks this too, but only after the officers have approved.
             reasons = "; ".join(f"{node}: {why}" for node, why in missing.items())
             raise CommandFailed(f"every member must be running ({reasons})", hint="start it, or remove it")
-        async with upgraded_link(officer) as link:
+        async with officer.any_link() as link:
             return await link.ask(SetQuorum(quorum), Spread)
 
     return report_change(output, quorum_json(quorum), [quorum_text(quorum)], with_officer(options, act).missing)

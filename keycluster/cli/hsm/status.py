@@ -128,11 +128,8 @@ def _print_unconfirmed(removed: Responses[HsmStatus]) -> None:
 
 
 def _print_counts(statuses: Mapping[NodeId, HsmStatus], output: Output) -> None:
-    """Prints a table of the number of objects of each kind on each member.
-
-    Members older than version 3 of the HSM link protocol report no counts, and are left out.
-    """
-    counts = {node: each.counts for node, each in statuses.items() if each.counts}
+    """Prints a table of the number of objects of each kind on each member."""
+    counts = {node: each.counts for node, each in statuses.items()}
     kinds = dict.fromkeys(kind for each in counts.values() for kind in each)
     rows = [
         [printable(kind.replace("_", " ")), *(f"{each[kind]:,}" if kind in each else "" for each in counts.values())]
@@ -145,7 +142,7 @@ def _print_counts(statuses: Mapping[NodeId, HsmStatus], output: Output) -> None:
 
 def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
     peers = [each for each in response.members if each.node != response.node and not each.is_removed]
-    value = {
+    return {
         "ClusterId": response.cluster_id,
         "Node": response.node,
         "Az": response.az,
@@ -167,8 +164,6 @@ def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
         "StoreVerified": response.store_verified / SECOND or None,
         "StoreWarning": response.store_warning,
         "KeyFilesOnDataDisk": list(response.key_files_on_data_disk),
+        "Counts": {kind.title().replace("_", ""): count for kind, count in response.counts.items()},
+        "UnsyncedSeconds": {each.node: round(each.unsynced_s, 1) for each in peers},
     }
-    if response.counts:
-        value["Counts"] = {kind.title().replace("_", ""): count for kind, count in response.counts.items()}
-        value["UnsyncedSeconds"] = {each.node: round(each.unsynced_s, 1) for each in peers}
-    return value

@@ -157,7 +157,6 @@ class ApplicationCommands:
             self._account_or_officer(client),
             after=request.after,
             limit=OBJECTS_PER_PAGE,
-            link_version=request.link_version,
             is_logged_in=client.role is not HsmRole.APPLICATION,
         )
         return Objects(tuple(objects), is_complete=is_complete)

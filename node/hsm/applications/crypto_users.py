@@ -31,8 +31,7 @@ RESERVED_NAMES: Final = (OFFICER, KMS_USER)
 ERA_S: Final = 1 << 25
 """The time, about a year, that deleting or recreating a user adds to its record's time-based version.
 
-So a reset at a member that missed the deletion neither replaces the name's next user nor, before link version 4, brings
-the deleted one back.
+So a reset at a member that missed the deletion doesn't replace the name's next user.
 """
 ERAS_MAX: Final = 1 << 13
 """The maximum number of times that `ERA_S` is added to a user record's version, which keeps it below 2^63.

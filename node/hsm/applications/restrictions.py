@@ -67,7 +67,7 @@ def check_update(old: Attributes, new: Attributes) -> None:
         _check_not_loosened(before.public_key, after.public_key)
     elif CKA.DESTROYABLE in public:
         raise _prohibited("the public key has CKA_DESTROYABLE false")
-    if before.is_session_key and not after.is_session_key:  # Release 0.3.0 copies a key to the token in this way.
+    if before.is_session_key and not after.is_session_key:  # Moving a key to the token counts as copying it.
         if CKA.COPYABLE in own:
             raise _prohibited("the key has CKA_COPYABLE false")
         return

@@ -44,8 +44,7 @@ MAGIC: Final = b"KCHSMB\x00"
 VERSION: Final = 3
 """The newest version of the backup format.
 
-Version 2 has the layout of version 1, and records that release 0.3.0 can't decode. Version 3 names device keys. A
-backup gets the lowest version that fits it.
+Version 3 names device keys. A backup without any gets version 2, which has the layout of version 1.
 """
 LABEL: Final = b"keycluster/hsm/backup/1"
 FILE_KEY_BYTES: Final = 32
@@ -150,8 +149,7 @@ def write_backup(
     cipher, aad, digest = AESGCM(file_key), hashlib.sha256(encoded).digest(), hashlib.sha256()
 
     def signed_parts() -> Iterator[bytes]:
-        is_beyond_first = any(record.kind >= FactKind.VERSION_3 for record in records)
-        version = VERSION if header.device_keys else 2 if is_beyond_first else 1
+        version = VERSION if header.device_keys else 2
         yield MAGIC + bytes([version]) + _frame(encoded)
         yield _frame(cipher.encrypt(_nonce(0, is_last=not records), masking_keys, aad))
         start = size = number = 0

@@ -85,7 +85,7 @@ def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR09
 def _member_change(fact: Fact, state: ReplicatedState) -> str:
     node, member = fact.name.decode(errors="replace"), content_of(fact, MemberFact)
     if is_suspension(fact):
-        return f"remove the member {node!r}, which keeps its copy of all keys unless it runs a release before 0.5.0"
+        return f"remove the member {node!r}, which keeps its copy of all keys"
     if member.is_removed:
         return f"remove the member {node!r}, and DESTROY its copy of all keys"
     place = f"{node!r} in AZ {member.az!r} at {member.address!r}"

@@ -26,7 +26,7 @@ from keycluster.node.hsm.kmip.objects import ManagedObject, marks
 from keycluster.node.hsm.kmip.spec import ResultReason, Tag
 from keycluster.node.hsm.kmip.ttlv import boolean, date
 from keycluster.node.hsm.state.durability import require_durable
-from keycluster.node.hsm.state.member_reports import new_restriction, write_report
+from keycluster.node.hsm.state.member_reports import write_report
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.restriction_records import Permission
@@ -137,7 +137,7 @@ class SharedObjects:
         """
         sharing, permission = self._sharing, Permission(FactKind.OBJECT, _name(uid), name)
         lifts = permission.lifts(sharing.store, sharing.sign)
-        await sharing.learn([*lifts, *new_restriction(sharing, permission, until_s=until_s)])
+        await sharing.learn([*lifts, permission.restriction(sharing.store, sharing.me.node, sharing.sign, until_s)])
         if not await self._tell(permission.records(sharing.store)) & self._in_other_azs():
             raise _too_few_copies()
 
@@ -221,7 +221,9 @@ class SharedObjects:
             if kept is not None and kept.number(flag) == STRICTER[flag] and not kept.number(since_creation):
                 permission = Permission(fact.kind, fact.name, flag)
                 if not permission.is_restricted(store):
-                    await self._sharing.learn(new_restriction(self._sharing, permission))
+                    await self._sharing.learn(
+                        [permission.restriction(store, self._sharing.me.node, self._sharing.sign)]
+                    )
                 records += permission.records(store)
         return records
 

@@ -105,6 +105,8 @@ class Officer:
         """The removed members that aren't known to have destroyed their keys. They may still be serving."""
         self.changed: set[NodeId] = set()
         """The members whose membership records this client has changed itself, and not merely learnt of."""
+        self._checked: set[HsmMember] = set()
+        """The members whose release a connection has checked."""
         self._environment = environment
         self.use_tenant(tenant)
 
@@ -127,7 +129,10 @@ class Officer:
         network, ca = self._environment.network, self.tenant.chain.cas
         async with connected(member, network=network, identity=self._identity, tenant_ca=ca, new_link=new_link) as link:
             assert isinstance(link, OfficerLink)
+            link.is_release_checked = member in self._checked
             yield link
+            if link.is_release_checked:
+                self._checked.add(member)
 
     @asynccontextmanager
     async def any_link(self, *, besides: str = "") -> AsyncIterator[OfficerLink]:
@@ -658,12 +663,7 @@ def _rank(status: HsmStatus) -> tuple[bool, bool, int, int]:
 
 async def custody_records(link: HsmLink) -> tuple[Fact, ...]:
     """Fetches a member's records of the backup recovery key, the M-of-N approval setting and the last backup."""
-    try:
-        return (await link.ask(ReadCustody(), Custody)).records
-    except HsmRefusal as refusal:
-        if refusal.code is HsmCode.INVALID:  # Link version 1 has none of them.
-            return ()
-        raise
+    return (await link.ask(ReadCustody(), Custody)).records
 
 
 async def _member_records(link: HsmLink) -> tuple[Fact, ...]:

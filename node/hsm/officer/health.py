@@ -52,8 +52,8 @@ async def clock_skews(officer: Officer, statuses: Mapping[NodeId, HsmStatus | st
     """Returns how many seconds each HSM node's clock is ahead of the local clock.
 
     Each node is asked for its time again, and the local clock is read before and after the request. Only the amount by
-    which the node's time lies outside that interval counts, so network delay isn't mistaken for skew. Nodes that don't
-    report a time are omitted.
+    which the node's time lies outside that interval counts, so network delay isn't mistaken for skew. Nodes without a
+    status are omitted.
     """
 
     async def measure(link: HsmLink) -> int:
@@ -61,5 +61,5 @@ async def clock_skews(officer: Officer, statuses: Mapping[NodeId, HsmStatus | st
         time = (await read_status(link)).time
         return round((time - min(max(time, sent), clock.wall())) / SECOND)
 
-    reporting = {node for node, status in statuses.items() if isinstance(status, HsmStatus) and status.time}
+    reporting = {node for node, status in statuses.items() if isinstance(status, HsmStatus)}
     return (await officer.ask_each(measure, [each for each in officer.members if each.node in reporting])).received

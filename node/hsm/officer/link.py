@@ -9,9 +9,9 @@ import trio
 from keycluster.cluster.crypto.approvals import ApprovalFailed, quorums_of, shortfall
 from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.wire.approvals import Approval, ApprovalRequest, Challenge
-from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest
+from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, check_link_version
 from keycluster.cluster.wire.hsm_custody import Challenges, RequestChallenge, SubmitApprovals
-from keycluster.cluster.wire.hsm_officer import HsmStatus
+from keycluster.cluster.wire.hsm_officer import HsmStatus, ReadStatus
 from keycluster.node.hsm_protocol.link_client import HsmLink, LinkLost, M
 
 
@@ -32,10 +32,11 @@ class OfficerHooks:
 
 
 class OfficerLink(HsmLink):
-    """The officer's connection to one HSM node."""
+    """The officer's connection to one HSM node. If the node's release is too old, every request is refused."""
 
     def __init__(self, stream: ByteStream, *, cluster_id: str, hooks: OfficerHooks) -> None:
         super().__init__(stream)
+        self.is_release_checked = False
         self._cluster_id = cluster_id
         self._hooks = hooks
         self.collects_approvals = True
@@ -47,6 +48,11 @@ class OfficerLink(HsmLink):
         The wait for approvals doesn't count against the deadline. Raises `HsmRefusal`, `LinkLost` or `ApprovalFailed`.
         """
         started = trio.current_time()
+        if not self.is_release_checked:
+            [status] = await self.ask_all([ReadStatus()], deadline=deadline)
+            if isinstance(status, HsmStatus):  # Otherwise the node obeys another CA, and executes no command.
+                check_link_version(status.node, status.link_version)
+                self.is_release_checked = True
         try:
             return await self._ask_and_note(request, response_type, deadline)
         except HsmRefusal as refusal:

@@ -16,12 +16,11 @@ from keycluster.node.hsm_protocol.facts import (
     is_news,
     is_restriction,
     merge,
-    without_key,
 )
 from keycluster.node.hsm_protocol.link_client import HsmLink
 
 PAGE_S_MAX: Final = 60.0
-"""Timeout for fetching one page of records. Older members send 512 KiB pages, and the connection may be slow."""
+"""Timeout for fetching one page of records. The connection may be slow."""
 _NOUNS: Final = {
     FactKind.MEMBER: "member records",
     FactKind.USER: "user records",
@@ -58,7 +57,7 @@ class MemberRecords:
         while True:
             deadline = trio.current_time() + PAGE_S_MAX
             page = await link.ask(ReadFacts(self._place, without_objects), Facts, deadline=deadline)
-            merge(self.facts, (*page.members, *map(without_key, page.facts)))  # Link version 2 sends the keys.
+            merge(self.facts, (*page.members, *page.facts))
             if page.last == self._place:
                 return
             self._place = page.last

@@ -25,7 +25,7 @@ from keycluster.node.hsm_protocol.link_client import HsmLink
 async def read_access_records(link: HsmLink) -> list[Fact]:
     """Fetches an HSM node's records of users, credentials, shared keys, revocations and deletions.
 
-    Raises `LinkLost`, or `HsmRefusal` if the node is older than version 3 of the HSM link protocol.
+    Raises `LinkLost` or `HsmRefusal`.
     """
     records: list[Fact] = []
     place = 0

@@ -172,7 +172,7 @@ async def check_cluster_is_lost(
 async def _has_keys(link: HsmLink) -> bool:
     try:
         status = await read_status(link)
-    except HsmRefusal:  # It obeys another of the cluster's CAs.
+    except HsmRefusal:  # It obeys another of the cluster's CAs, or its release is too old.
         return True
     return not any(member.node == status.node and member.is_removed for member in status.members)
 

@@ -35,15 +35,9 @@ RECORD_PREFIX: Final = b"certificate/"
 SERIAL_PREFIX: Final = b"serial/"
 """Prefix of the serial number in the name of the record that revokes one certificate."""
 LIMITED: Final = "+limited"
-"""Appended to the common name of a certificate that permits only the operations in its subject's OU attributes.
-
-Release 0.2.0 would ignore those attributes, but it rejects such a name.
-"""
+"""Appended to the common name of a certificate that permits only the operations in its subject's OU attributes."""
 EXTRACTABLE: Final = "+extractable"
-"""Appended to the name of a KMIP client whose new key pairs are extractable, before `LIMITED`.
-
-Members of an earlier link version reject such a name, so they never give that client a pair that it can't fetch.
-"""
+"""Appended to the name of a KMIP client whose new key pairs are extractable, before `LIMITED`."""
 
 Lookup = Callable[[FactKind, bytes], Fact | None]
 

@@ -143,8 +143,6 @@ class ApplicationObjects:
 
         Keys that the token lacks are imported, and keys that the database lists as deleted are removed from the token.
         """
-        if self._store.link_version < FactKind.APPLICATION_OBJECT.link_version:
-            return
         present = set(await self._token.application_keys())
         self._in_token |= present
         for name, stored in list(self.by_name.items()):

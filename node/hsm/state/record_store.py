@@ -116,9 +116,6 @@ class RecordStore:
         self._nonces: dict[tuple[int, bytes], bytes] = {}
         """The nonce of each committed row. It identifies the row's version, so a verification finds lost writes."""
         self._load()
-        self.has_revocations = any(self.of(FactKind.REVOCATION))
-        self.link_version = max((kind.link_version for kind, _ in self._records), default=1)
-        """The lowest protocol version that a member needs to decode all of the stored records."""
 
     @classmethod
     def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> "RecordStore":
@@ -268,8 +265,6 @@ class RecordStore:
         self.set_aside.update({(record.kind, record.name): record for record in change.set_aside})
         for name in change.settled:
             self.set_aside.pop(name, None)
-        self.has_revocations |= any(record.kind is FactKind.REVOCATION for record in change.records)
-        self.link_version = max([self.link_version, *(record.kind.link_version for record in change.records)])
 
     def _index(self, place: int, record: Fact) -> None:
         name = record.kind, record.name

@@ -28,7 +28,7 @@ class Purpose(StrEnum):
     KEY_STORES = "stores"
     APPLICATIONS = "applications"
     HMAC = "hmac"
-    """The HMAC keys of applications. Link version 3."""
+    """The HMAC keys of applications."""
 
     @classmethod
     def of(cls, key_type: KeyType) -> "Purpose":
@@ -67,8 +67,7 @@ def in_generation(generation: int, held: Iterable[MaskingKeyId]) -> set[MaskingK
 def pack(keys: Mapping[Slot, bytes], names: Sequence[str]) -> bytes:
     """Serialises a set of masking keys, in plaintext or wrapped, as one byte string.
 
-    The older format of release 0.3.0 is used whenever it can represent all the keys, so that older nodes can read the
-    result.
+    A set that has exactly the first of `names`, or all of them, in generation 0 is stored as a plain concatenation.
     """
     for slots in _plain_layouts(names):
         if keys.keys() == set(slots):

@@ -19,9 +19,7 @@ from keycluster.cluster.wire.hsm import (
     HsmRefusal,
     KeyMade,
     MakeKey,
-    Spread,
 )
-from keycluster.cluster.wire.hsm_applications import EnableApplications
 from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, HsmStatus, ReadFacts, ReadStatus, TakeFacts, Taken
 from keycluster.node.hsm.config import HsmConfig
@@ -100,17 +98,6 @@ async def test_a_member_that_hears_nobody_waits_for_the_officer(tmp_path: Path) 
             await cluster.until(lambda: cluster.running[1].others.has_caught_up)
             await link.log_in(KMS_USER, cluster.password)
             await link.ask(Encrypt(NAME, b"", b""), Content)
-
-
-@pytest.mark.slow
-@pytest.mark.virtual_time
-async def test_a_member_of_unknown_version_is_reported_as_unreachable(tmp_path: Path) -> None:
-    """It may run the newest release, so an upgrade alone is the wrong advice."""
-    async with hsm_cluster(tmp_path, azs=("a",)) as cluster:
-        await join_cluster(cluster.config("b", "hsm-b"), cluster.officer, environment=cluster.environment)
-        async with cluster.officer.link(cluster.members[0]) as link:
-            with pytest.raises(HsmRefusal, match="hsm-b must first be reachable"):
-                await link.ask(EnableApplications(), Spread)
 
 
 @pytest.mark.slow

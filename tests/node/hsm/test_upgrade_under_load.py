@@ -1,4 +1,4 @@
-"""A released HSM cluster is upgraded member by member, and rotated. Its clients and region keep their release."""
+"""A cluster of 0.6.0 is upgraded member by member, taken back, upgraded and rotated. Its clients keep their release."""
 
 import subprocess
 import threading
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from kmip.pie.exceptions import KmipOperationFailure
 
+from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, OLDEST_LINK_VERSION
 from tests.support.full import FULL
 from tests.support.node.hsm import application_load
 from tests.support.node.hsm.kmip.pykmip_client import Algorithm, client
@@ -119,11 +120,8 @@ def link_versions(cluster: MixedCluster) -> list[int]:
 
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("release", "link_version"), [("0.3.0", 2), ("0.4.0", 3), ("0.5.0", 4), ("0.6.0", 5)])
-def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(
-    tmp_path: Path, monkeypatch, release: str, link_version: int
-) -> None:
-    old = released_python(release)
+def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(tmp_path: Path, monkeypatch) -> None:
+    old = released_python("0.6.0")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "password").write_text(PASSWORD)
     with ExitStack() as stack:
@@ -143,7 +141,7 @@ def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(
         serial = cluster.officer(old, "user", "credentials", "web", "--out", "web.toml")["Serial"]
         files = cluster.certify(old, "db", "db")
 
-        assert link_versions(cluster) == [link_version] * 3
+        assert link_versions(cluster) == [OLDEST_LINK_VERSION] * 3
         loads = {}
 
         def stop_loads() -> None:
@@ -164,14 +162,18 @@ def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(
         loads["KMIP"] = ThreadLoad(kmip_round(cluster, files), tmp_path)
         loads["old application"] = ApplicationLoad(old, "old", tmp_path)
         loads["new application"] = ApplicationLoad(NEW, "new", tmp_path)
-        for name in "abc":
-            wait_for_rounds()
-            cluster.stop(name)
-            wait_for_rounds()
-            cluster.start(NEW, name)
-            cluster.until_all_serve()
-            for python in (old, NEW):  # Either release's commands work on a mixed cluster.
-                assert cluster.officer(python, "user", "reset", "web", "--password-file", "password")["Missing"] == []
+        for release, version in ((NEW, HSM_LINK_VERSION), (old, OLDEST_LINK_VERSION), (NEW, HSM_LINK_VERSION)):
+            for name in "abc":
+                wait_for_rounds()
+                cluster.stop(name)
+                wait_for_rounds()
+                cluster.start(release, name)
+                cluster.until_all_serve()
+                if name == "b":  # Either release's commands work on a mixed cluster.
+                    for python in (old, NEW):
+                        reset = cluster.officer(python, "user", "reset", "web", "--password-file", "password")
+                        assert reset["Missing"] == []
+            assert link_versions(cluster) == [version] * 3
         wait_for_rounds()
         rotate = "rotate", "--backup", "rotated.backup", "--shares-to", "shares"
         assert cluster.officer(NEW, *rotate, "--confirm", cluster.officer(NEW, *rotate)["Confirm"])["Missing"] == []
@@ -184,7 +186,6 @@ def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(
         stop_loads()
         print({name: load.rounds for name, load in loads.items()}, "rounds")
         assert not {name: load.failure for name, load in loads.items() if load.failure}
-        assert link_versions(cluster) == [6, 6, 6]
 
         assert cluster.officer(NEW, "user", "revoke", serial)["Missing"] == []
         refused = ApplicationLoad(old, "refused", tmp_path)

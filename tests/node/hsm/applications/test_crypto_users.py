@@ -23,7 +23,6 @@ from keycluster.cluster.wire.hsm_applications import (
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import Facts, ReadFacts
 from keycluster.node.hsm.users import FAILURES_MAX
-from keycluster.node.hsm_protocol.link_client import connected
 from tests.support.node.hsm.applications import PASSWORD, ThreadedClient, application_cluster, code_of, sign_and_verify
 
 
@@ -90,15 +89,6 @@ async def test_a_certificate_is_good_for_its_own_user_only(tmp_path: Path) -> No
                 link.ask(ListCryptoUsers(), Objects),
             ):
                 assert await code_of(call) is HsmCode.NOT_ALLOWED
-
-        # A member of release 0.2.0 couldn't decode the new records.
-        async with connected(
-            hsm.members[0],
-            network=hsm.environment.network,
-            identity=hsm.running[1].tls.identity(),
-            tenant_ca=hsm.tenant_ca,
-        ) as peer:
-            assert await code_of(peer.ask(ReadFacts(link_version=1), Facts)) is HsmCode.NOT_ALLOWED
 
         credentials = read_credentials(cluster.credentials("alice"))
         one, other = credentials.members

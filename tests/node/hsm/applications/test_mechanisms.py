@@ -244,8 +244,7 @@ async def test_data_is_shown_only_to_its_owner_and_if_private_only_after_a_login
         assert private in await alice.objects()
         assert await bob.objects() == [key]
         assert "a secret" not in repr(private)
-        listed = (await cluster.as_officer(ListObjects(link_version=3))).objects
+        listed = (await cluster.as_officer(ListObjects())).objects
         assert [each.public for each in listed if each.content_type is ContentType.DATA] == [b"", b""]
-        assert [each.name for each in (await cluster.as_officer(ListObjects())).objects] == [key.name]
         for call in (alice.store(ContentType.PUBLIC_KEY, b"not DER", PLAIN), alice.share(private.name, "bob")):
             assert await code_of(call) is HsmCode.INVALID

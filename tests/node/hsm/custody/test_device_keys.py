@@ -19,14 +19,15 @@ from keycluster.cluster.wire.hsm import (
     GenerateRandom,
     HsmCode,
     HsmRefusal,
+    LogIn,
     MakeKey,
+    Session,
     Spread,
 )
 from keycluster.cluster.wire.hsm_custody import SetBackupStore
 from keycluster.cluster.wire.hsm_device_keys import AdoptDeviceKey, DeviceKey, DeviceKeyFound
 from keycluster.cluster.wire.hsm_facts import DeviceMaterialFact, Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
-from keycluster.node.hsm.config import write_hsm_config
 from keycluster.node.hsm.custody.backup_format import read_backup
 from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup, set_backup_store
 from keycluster.node.hsm.officer.journal import entry_for
@@ -44,9 +45,6 @@ from tests.support.node.hsm.custody import (
 )
 from tests.support.node.hsm.kmip.kmip_cluster import in_thread
 from tests.support.node.hsm.token.devices import copy_device, key_value, put_keys, softhsm_device
-from tests.support.processes import start_node
-from tests.support.released import released_python
-from tests.support.waiting import wait_for
 
 OLD, NEW = b"o" * 16, b"n" * 16
 FIRST, SECOND = DeviceKey("first", bytes(16)), DeviceKey("second", bytes(16))
@@ -233,13 +231,13 @@ async def test_a_member_enforces_the_conditions_of_an_adoption(tmp_path, device)
         with pytest.raises(HsmRefusal, match="the devices have 'k1'"):
             await send(cluster.officer, AdoptDeviceKey(DeviceKey("k1", bytes(16))))
         async with cluster.link(1, log_in=False) as link:
-            await link.log_in(KMS_USER, cluster.password, supports_device_keys=False)
+            await link.ask(LogIn(KMS_USER, cluster.password, supports_device_keys=False), Session)
             with pytest.raises(HsmRefusal, match=r"hsm-b: the region .* is too old"):
                 await adopt(cluster, "k1")
         await cluster.stop(1)
         with pytest.raises(HsmRefusal, match=r"hsm-b: .* can't be reached"):
             await adopt(cluster, "k1")
-        assert cluster.running[0].sharing.store.link_version < FactKind.DEVICE_KEY.link_version
+        assert cluster.running[0].sharing.device_key is None
 
         await cluster.start(1)
         await cluster.until_all_serve()
@@ -254,14 +252,14 @@ async def test_a_member_enforces_the_conditions_of_an_adoption(tmp_path, device)
 @pytest.mark.virtual_time
 async def test_a_record_can_neither_lose_nor_change_its_device_key(tmp_path):
     async with device_cluster(tmp_path, None) as cluster, cluster.link(0, log_in=False) as old_region:
-        await old_region.log_in(KMS_USER, cluster.password, supports_device_keys=False)
+        await old_region.ask(LogIn(KMS_USER, cluster.password, supports_device_keys=False), Session)
         await cluster.running[0].keys.make(MakeKey(KMIP_KEY), b"")
         await cluster.cut(0, 1)
         a, b = (cluster.running[place].sharing for place in (0, 1))
         await a.set_device_key(FIRST, entropy=cluster.environment.entropy)
         assert await code_of(old_region.ask(Encrypt(OLD, b"x", b""), Content)) is HsmCode.NOT_ENABLED
         assert (
-            await code_of(old_region.log_in(KMS_USER, cluster.password, supports_device_keys=False))
+            await code_of(old_region.ask(LogIn(KMS_USER, cluster.password, supports_device_keys=False), Session))
             is HsmCode.NOT_ENABLED
         )
 
@@ -328,26 +326,3 @@ def test_the_journal_overrides_a_backup_only_with_a_later_device_key(earlier, la
     backup = SimpleNamespace(records=[Fact(FactKind.DEVICE_KEY, b"cluster", 1, "a", msgspec.msgpack.encode(FIRST))])
     journal = [entry_for(AdoptDeviceKey(key), 0) for key in (*earlier, *later)]
     assert RestorePlan(backup, journal[len(earlier) :], journal=journal).later_device_key() == expected
-
-
-@pytest.mark.nightly
-@pytest.mark.timeout(600)
-async def test_a_downgraded_member_starts_only_without_material_that_needs_a_device_key(tmp_path):
-    def output_of_start():
-        path, log = tmp_path / "b.toml", tmp_path / "b.log"
-        path.write_text(write_hsm_config(cluster.configs[1]))
-        log.unlink(missing_ok=True)
-        with start_node(path, is_hsm=True, log=log, program=(released_python("0.5.0"), "-m", "keycluster")) as node:
-            wait_for(lambda: node.poll() is not None or "is up" in log.read_text())
-        return log.read_text()
-
-    async with device_cluster(tmp_path, None) as cluster:
-        await cluster.stop(1)
-        assert "is up" in await in_thread(output_of_start)
-        await cluster.cut(0, 1)
-        await cluster.start(1)
-        a, b = (cluster.running[place].sharing for place in (0, 1))
-        await a.set_device_key(FIRST, entropy=cluster.environment.entropy)
-        await a.new_key(NEW, request_id=b"", made_at=0)
-        await b.learn(list(a.keys[NEW].values()))  # Without the adoption's record, which 0.5.0 can't even decode.
-    assert "doesn't match its check value" in await in_thread(output_of_start)

@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap
 
 from keycluster.cluster.crypto.approvals import ApprovalFailed
 from keycluster.cluster.wire.hsm import (
+    HSM_LINK_VERSION,
     Decrypt,
     DeleteKey,
     Done,
@@ -281,7 +282,7 @@ async def test_a_removed_member_cannot_pass_the_rotation_on(tmp_path):
         await rotate(hsm, remove=["hsm-x"], patience_s=1)
         absent, rogue = hsm.running[2], hsm.running[3]
         async with hsm.link(0, identity=rogue.others._identity(), log_in=False) as link:
-            told = await link.ask(ReadFacts(link_version=3), Facts)
+            told = await link.ask(ReadFacts(link_version=HSM_LINK_VERSION), Facts)
         honest, polls = rogue.members.read_facts, []
 
         async def passing_on(client, request):

@@ -5,7 +5,17 @@ import shutil
 import pytest
 import trio
 
-from keycluster.cluster.wire.hsm import DeleteKey, Done, Encrypt, HsmCode, HsmRefusal, KeyMade, MakeKey, Spread
+from keycluster.cluster.wire.hsm import (
+    HSM_LINK_VERSION,
+    DeleteKey,
+    Done,
+    Encrypt,
+    HsmCode,
+    HsmRefusal,
+    KeyMade,
+    MakeKey,
+    Spread,
+)
 from keycluster.cluster.wire.hsm_applications import Attributes, Creation, DeleteObject, GenerateKey, SetCryptoUser
 from keycluster.cluster.wire.hsm_custody import SetQuorum
 from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact, UserFact
@@ -122,7 +132,7 @@ async def test_a_member_adopts_its_peers_rules_together_with_the_ca(tmp_path):
         state = restarted.sharing
         assert stored_quorum(state.store.get).threshold == 2
         assert content_of(state.store.get(FactKind.USER, b"gone"), UserFact).is_deleted
-        assert state.store.has_revocations
+        assert any(state.store.of(FactKind.REVOCATION))
         assert (state.keys, state.objects.by_name) == ({}, {})
         assert not await restarted.token.application_keys()
         assert restarted.token.masking_generation == 1
@@ -139,14 +149,14 @@ async def test_a_connection_loses_its_role_when_the_rotation_erases_its_member(t
             async def introduce_first(records):
                 await hsm.cut(0, 1)
                 await stranger.ask(Introduce(record), Done)
-                await stranger.ask(ReadFacts(link_version=3), Facts)
+                await stranger.ask(ReadFacts(link_version=HSM_LINK_VERSION), Facts)
                 await adopt(records)
 
             hsm.running[0].sharing.adopt = introduce_first
             await begin(hsm)
             await reconnect(hsm, 1)
             assert list(hsm.running[1].sharing.members()) == ["hsm-a", "hsm-b"]
-            assert await code_of(stranger.ask(ReadFacts(link_version=3), Facts)) is HsmCode.NOT_ALLOWED
+            assert await code_of(stranger.ask(ReadFacts(link_version=HSM_LINK_VERSION), Facts)) is HsmCode.NOT_ALLOWED
 
 
 async def test_a_member_that_starts_from_an_earlier_disk_has_missed_the_rotation(tmp_path):

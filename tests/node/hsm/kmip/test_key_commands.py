@@ -11,8 +11,6 @@ from kmip.core import enums
 
 from keycluster.cli.hsm import kmip_connection, kmip_keys
 from keycluster.cli.main import main
-from keycluster.cluster.wire import hsm_features
-from keycluster.cluster.wire.hsm import HSM_LINK_VERSION
 from keycluster.node.hsm.kmip import life, object_store
 from keycluster.node.hsm.kmip.pinned_names import PIN
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason, RevocationReason, Tag
@@ -228,6 +226,3 @@ async def test_the_officer_allows_extractable_key_pairs(tmp_path, capsys, monkey
         listed = json.loads(await desk.run("kmip-cert", "list", *desk.officer, "--json"))["Certificates"]
         permitted = {each["Client"] for each in listed if each["ExtractableKeyPairs"]}
         assert permitted == {"kmip/barbican", "kmip/" + "b" * 47}
-        monkeypatch.setattr(hsm_features, "EXTRACTABLE_KEY_PAIRS", hsm_features.LinkFeature(HSM_LINK_VERSION + 1, ""))
-        assert "upgrade hsm-a, hsm-b" in await desk.issue("later", flag, status=1)
-        assert not (tmp_path / "later").exists()

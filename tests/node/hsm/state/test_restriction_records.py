@@ -1,14 +1,11 @@
 """A restriction wins over the grants that haven't seen it. The model test covers shares and KMIP's attributes."""
 
-import msgspec
 import pytest
 
 from keycluster.cluster.wire.hsm_applications import SetCryptoUser, SetUserOption, UserOption
-from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import DeleteUser, SetPassword
 from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.officer.suspension import describe_lacking
-from keycluster.node.hsm.state.member_reports import MemberReport
 from keycluster.node.hsm.state.objects import Account
 from tests.support.node.hsm.applications import PASSWORD, application_cluster
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
@@ -47,16 +44,6 @@ async def test_a_grant_lifts_only_the_restrictions_that_it_has_seen(tmp_path, gr
         await hsm.cut(0, 1)
         assert not (await hsm.officer.update(grant)).missing
         assert all(map(is_granted, hsm.running.values()))
-
-
-async def test_none_is_written_while_a_member_could_not_lift_it(tmp_path):
-    async with hsm_cluster(tmp_path) as hsm:
-        a, b = hsm.running.values()
-        report = msgspec.msgpack.encode(MemberReport(3))
-        await b.others.spread(await b.sharing.say(FactKind.OBJECT, b"member/hsm-b", report))
-        await a.users.delete("kmsuser")
-        assert not a.sharing.store.restrictions
-        assert not b.users.find("kmsuser")
 
 
 async def test_the_officer_is_told_of_a_restriction_whose_record_was_superseded(tmp_path):

@@ -7,7 +7,6 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.support.node.hsm.kmip.kmip_cluster import Files
-from tests.support.node.hsm.kmip.pykmip_client import get
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.ports import free_address
 from tests.support.processes import ServerProcess, start_node
@@ -35,9 +34,8 @@ class MixedCluster:
         done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
         return json.loads(done.stdout or done.stderr)
 
-    def certify(self, python: Path, name: str, out: str, *options: str) -> Files:
-        issue = ("kmip-cert", "issue") if python == NEW else ("kmip-client",)  # Before 0.4.0, only the latter exists.
-        made = self.officer(python, *issue, name, "--out", str(self.folder / out), *options)
+    def certify(self, python: Path, name: str, out: str) -> Files:
+        made = self.officer(python, "kmip-cert", "issue", name, "--out", str(self.folder / out))
         return Files(made["Certificate"], made["Key"], made["Ca"])
 
     def stop(self, name: str) -> None:
@@ -61,6 +59,3 @@ class MixedCluster:
             return all(not each["Trouble"] and len(each["Reaches"]) == len(members) - 1 for each in members)
 
         wait_for(serve)
-
-    def refusals(self, files: Files, uid: str) -> set[str]:
-        return {get(files, self.ports[name], uid) for name in self.running}

@@ -78,7 +78,7 @@ class SimulatedSocket:
 class SimulatedConnection(Connection):
     def __init__(self, diallers, member, tls, *, timeout_s):
         self.member, self.tls = member, tls
-        self.login = self.link_version = 0
+        self.login = 0
         self._splitter = FrameSplitter(FRAME_BYTES_MAX)
         dial = partial(diallers[tls], member.address, expected_public_key=member.identity_key)
         try:
