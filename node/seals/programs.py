@@ -43,7 +43,7 @@ HELPER_VARIABLES: Final = ("PATH", "PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH"
 """The only environment variables that these programs inherit. Others may hold secrets, such as a bucket's credentials.
 """
 HELPERS: Final = {
-    SealKind.PKCS11: "keycluster.node.hsm.token.pkcs11.seal_helper",
+    SealKind.PKCS11: "keycluster.node.seals.pkcs11_helper",
     SealKind.KMS: "keycluster.cli.common.seal_kms_helper",
 }
 

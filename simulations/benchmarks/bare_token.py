@@ -19,11 +19,11 @@ from keycluster.node.hsm.config import load_hsm_config
 from keycluster.node.hsm.state.secrets import open_hsm_secrets
 from keycluster.node.hsm.token.interface import NONCE_BYTES, Use
 from keycluster.node.hsm.token.pkcs11.messages import Open
-from keycluster.node.hsm.token.pkcs11.module import Module
 from keycluster.node.hsm.token.pkcs11.objects import OpenToken
 from keycluster.node.hsm.token.pkcs11.templates import NEW_TENANT_KEY
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets
-from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
+from keycluster.node.pkcs11.module import Module
+from keycluster.node.pkcs11.token_files import TokenFiles
 from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.benchmarks.ready_made import PLAINTEXT

@@ -9,7 +9,7 @@ from keycluster.cli.dev.runner import Dev
 from keycluster.cli.dev.settings import FILE_NAME, DevSettings, settle
 from keycluster.cli.tree import build_parser
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.hsm.token.pkcs11 import softhsm
+from keycluster.node.pkcs11 import softhsm
 from keycluster.node.system.hardening import Hardening
 
 

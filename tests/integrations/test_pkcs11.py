@@ -32,7 +32,7 @@ from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO
-from keycluster.node.hsm.token.pkcs11.structures import FunctionList
+from keycluster.node.pkcs11.structures import FunctionList
 from tests.support.integrations.pkcs11 import (
     P11_KITS,
     PIN,

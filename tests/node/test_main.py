@@ -23,7 +23,7 @@ VERBOSE = {"PYTHONVERBOSE": "1"}
 HELPERS = (
     "node.audit.packing",
     "node.audit_tools.lookup.process",
-    "node.hsm.token.pkcs11.seal_helper",
+    "node.seals.pkcs11_helper",
     "node.hsm.token.pkcs11.worker",
     "node.operations.private_key_check",
     "node.system.page_cache",

@@ -48,9 +48,9 @@ from keycluster.node.hsm.tenant import (
     write_tenant,
 )
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.hsm_protocol.link_client import HsmMember
 from keycluster.node.identity.pki import public_key_of_private
+from keycluster.node.pkcs11 import softhsm
 from keycluster.node.seals.sealing import SEALED_NAME
 from keycluster.node.seals.source import open_seal
 from keycluster.node.settings.listeners import ListenerConfig

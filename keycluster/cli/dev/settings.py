@@ -22,13 +22,13 @@ from keycluster.host.files import read_file
 from keycluster.host.json_text import parse_json
 from keycluster.node.config import DEV_SETTINGS, PROCESSES_MAX
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.identity.access_keys import (
     AccessKeySecret,
     InvalidAccessKey,
     check_access_key,
     generate_access_key,
 )
+from keycluster.node.pkcs11 import softhsm
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.settings.values import parse_objects
 from keycluster.node.system.environment import RealEntropy

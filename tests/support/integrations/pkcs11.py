@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keycluster.node.hsm.token.pkcs11 import softhsm
+from keycluster.node.pkcs11 import softhsm
 from tests.support.node.hsm.applications import PASSWORD
 from tests.support.paths import TESTS
 from tests.support.ports import free_port

@@ -23,7 +23,7 @@ from keycluster.cli.main import build_parser
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
 from keycluster.node.config import NodeConfig, write_config
-from keycluster.node.hsm.token.pkcs11 import softhsm
+from keycluster.node.pkcs11 import softhsm
 from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.settings.seals import SealConfig, SealKind
 from tests.support.full import FULL

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from keycluster.node.hsm.token.pkcs11 import softhsm
+from keycluster.node.pkcs11 import softhsm
 from keycluster.node.settings.device import DeviceConfig
 from tests.support.node.hsm.token.devices import device_config, device_table, seal_table
 from tests.support.node.hsm.token.tokens import softhsm_or_skip

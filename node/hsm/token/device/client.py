@@ -30,7 +30,7 @@ from keycluster.node.hsm.token.device.messages import (
     Result,
 )
 from keycluster.node.hsm.token.interface import TokenFailed
-from keycluster.node.hsm.token.pkcs11.process import GRACE_S, RECEIVE_BYTES
+from keycluster.node.pkcs11.child import GRACE_S, RECEIVE_BYTES
 from keycluster.node.seals.pin_guard import PinGuard
 from keycluster.node.seals.sealing import SealError
 from keycluster.node.settings.device import DeviceConfig

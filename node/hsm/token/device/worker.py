@@ -22,9 +22,9 @@ from keycluster.node.hsm.token.device.messages import (
     LogIn,
     Result,
 )
-from keycluster.node.hsm.token.pkcs11.module import ModuleUnfit, Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.user_session import SessionError, UserSession, WrongPin
-from keycluster.node.hsm.token.pkcs11.worker import main
+from keycluster.node.pkcs11.child import run_child
+from keycluster.node.pkcs11.module import ModuleUnfit, Pkcs11Error
+from keycluster.node.pkcs11.user_session import SessionError, UserSession, WrongPin
 
 CHECK_IV: Final = bytes(range(AES_BLOCK_BYTES))
 CHECK_PLAINTEXT: Final = b"keycluster/device-key/check/0001"
@@ -168,4 +168,4 @@ def serve(requests: BinaryIO, responses: BinaryIO) -> None:
 
 
 if __name__ == "__main__":
-    main(serve)
+    run_child(serve)

@@ -50,9 +50,7 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     MaskImportedKey,
     TakeApplicationKey,
 )
-from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import MARK_BYTES, PROOF_BYTES, OpenToken, application_label
-from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template
 from keycluster.node.hsm.token.pkcs11.templates import (
     NEW_TRANSPORT_PUBLIC_KEY,
     TRANSPORT_KEY_BYTES,
@@ -60,6 +58,8 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     temporary,
 )
 from keycluster.node.hsm.token.public_keys import PublicKey, load_public_key, public_der
+from keycluster.node.pkcs11.module import Pkcs11Error
+from keycluster.node.pkcs11.structures import Mechanism, Mechanisms, Template
 
 _KEY_WRAP_BYTES: Final = 8
 """The bytes that AES key wrap adds."""

@@ -8,10 +8,10 @@ from keycluster.cluster.wire.pkcs11 import CKA, UNSUPPORTED
 from keycluster.node.hsm.token.interface import CiphertextRefused, MechanismRefused, TokenFailed
 from keycluster.node.hsm.token.operation_checks import OAEP_REFUSED, size_of, verify_mac
 from keycluster.node.hsm.token.pkcs11.application_templates import READABLE_SECRET
-from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.oaep import remove_padding
 from keycluster.node.hsm.token.pkcs11.objects import OpenToken
-from keycluster.node.hsm.token.pkcs11.structures import Mechanisms
+from keycluster.node.pkcs11.module import Pkcs11Error
+from keycluster.node.pkcs11.structures import Mechanisms
 
 
 def operate(token: OpenToken, key_type: KeyType, key: int, operation: Operation) -> bytes:

@@ -13,10 +13,7 @@ from typing import Final
 from keycluster.cluster.wire.hsm_mechanisms import CURVE_OIDS, KeyType
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO
 from keycluster.node.hsm.token.masking import Purpose
-from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Template
 from keycluster.node.hsm.token.pkcs11.templates import (
-    FIXED,
-    KEY_BYTES,
     MASKING_ATTRIBUTES,
     TENANT_KEY,
     TRANSPORT_KEY_EXPONENT,
@@ -25,6 +22,8 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     only_mechanism,
     temporary,
 )
+from keycluster.node.pkcs11.attributes import FIXED, KEY_BYTES
+from keycluster.node.pkcs11.structures import Mechanism, Template
 
 
 class Family(StrEnum):

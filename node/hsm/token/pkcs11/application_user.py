@@ -16,8 +16,8 @@ from keycluster.node.hsm.token.operation_checks import GCM_REFUSED, OAEP_REFUSED
 from keycluster.node.hsm.token.pkcs11.application_objects import is_proved
 from keycluster.node.hsm.token.pkcs11.application_operations import operate
 from keycluster.node.hsm.token.pkcs11.messages import Answer, Operate, Refusal
-from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import MARK_BYTES, FoundKey, OpenToken, application_label
+from keycluster.node.pkcs11.module import Pkcs11Error
 
 _BAD_CIPHERTEXT: Final = {
     Mechanism.RSA_OAEP: OAEP_REFUSED,

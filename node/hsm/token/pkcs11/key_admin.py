@@ -43,12 +43,9 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     Wipe,
     WrapMaskingKey,
 )
-from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_BYTES, OpenToken, generation_label
-from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template
 from keycluster.node.hsm.token.pkcs11.templates import (
     CARRIER_KEY,
-    KEY_BYTES,
     MASKING_KEY,
     NEW_MASKING_KEY,
     NEW_TENANT_KEY,
@@ -62,6 +59,9 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     only_mechanism,
     temporary,
 )
+from keycluster.node.pkcs11.attributes import KEY_BYTES
+from keycluster.node.pkcs11.module import Pkcs11Error
+from keycluster.node.pkcs11.structures import Mechanism, Mechanisms, Template
 
 MASKING_KEY_LABEL: Final = "masking key"
 WRAPPED_KEY_BYTES: Final = KEY_BYTES + 8 + PROOF_BYTES

@@ -25,10 +25,10 @@ from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.cluster.wire.pkcs11 import CKA, CKM, CKR, CKU, TokenFlag
 from keycluster.node.hsm.token.interface import KEY_NAME_BYTES, NONCE_BYTES, TAG_BYTES, KeyMissing, TokenFailed
 from keycluster.node.hsm.token.pkcs11.messages import CheckPins, MakeToken, Open, PinRefused
-from keycluster.node.hsm.token.pkcs11.module import Module, Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template, Value, encoded_value
 from keycluster.node.hsm.token.pkcs11.templates import NEW_TENANT_KEY, changed, temporary
-from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
+from keycluster.node.pkcs11.module import Module, Pkcs11Error, labelled_slots
+from keycluster.node.pkcs11.structures import Mechanism, Mechanisms, Template, Value, encoded_value
+from keycluster.node.pkcs11.token_files import TokenFiles
 
 PROOF_BYTES: Final = NONCE_BYTES + TAG_BYTES
 PROOF_AAD: Final = b"keycluster/hsm/proof/1"
@@ -355,10 +355,6 @@ def check_pins(module: Module, call: CheckPins) -> None:
         module.logout(session)
     _log_in(module, slot, session, CKU.SO, call.officer_pin)
     module.logout(session)
-
-
-def labelled_slots(module: Module, label: str) -> list[int]:
-    return [slot for slot in module.slots() if module.token_info(slot).label == label]
 
 
 def find_slot(module: Module, label: str) -> int:

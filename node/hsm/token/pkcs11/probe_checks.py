@@ -44,12 +44,9 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     PinRefused,
     Probe,
 )
-from keycluster.node.hsm.token.pkcs11.module import Module, Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import OpenToken, find_slot
-from keycluster.node.hsm.token.pkcs11.structures import Mechanisms, Template
 from keycluster.node.hsm.token.pkcs11.templates import (
     CARRIER_KEY,
-    KEY_BYTES,
     MASKING_KEY,
     NEW_MASKING_KEY,
     NEW_TENANT_KEY,
@@ -63,8 +60,11 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     only_mechanism,
     temporary,
 )
-from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
 from keycluster.node.hsm.token.public_keys import CURVES, PublicKey, load_public_key, public_der
+from keycluster.node.pkcs11.attributes import KEY_BYTES
+from keycluster.node.pkcs11.module import Module, Pkcs11Error
+from keycluster.node.pkcs11.structures import Mechanisms, Template
+from keycluster.node.pkcs11.token_files import TokenFiles
 
 ID_BYTES: Final = 84
 LABEL_BYTES: Final = 41

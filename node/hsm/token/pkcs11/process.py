@@ -15,12 +15,10 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     decode_answers,
     encode,
 )
+from keycluster.node.pkcs11.child import GRACE_S, RECEIVE_BYTES
 from keycluster.node.system.helpers import piped_process
 
 PROGRAM: Final = "keycluster.node.hsm.token.pkcs11.worker"
-RECEIVE_BYTES: Final = 1 << 18
-GRACE_S: Final = 5.0
-"""The time added to the worker's own timeout, so that the node times out first and reports a hang, not a crash."""
 
 
 class ProcessEnded(Exception):

@@ -8,42 +8,25 @@ call reveals a custom key store's key or a masking key:
 - An unwrapped key gets the attributes in the unwrapping key's UNWRAP_TEMPLATE, or the unwrap fails.
 - A masking key can be wrapped only under a key that the security officer has marked TRUSTED.
 - A masking key allows only authenticated key wrap. Unwrapping with AES-CBC would be a padding oracle for wrapped keys.
-
-MODIFIABLE comes last, because SoftHSM rejects any attribute after it.
 """
 
 from collections.abc import Mapping
 from typing import Final
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO
-from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Template, Value, encoded_value
+from keycluster.node.pkcs11.attributes import AES, ENCRYPTION_KEY, FIXED, KEY_BYTES, NO_SIGNATURES
+from keycluster.node.pkcs11.structures import Mechanism, Template, Value, encoded_value
 
-KEY_BYTES: Final = 32
 TRANSPORT_KEY_BITS: Final = 3_072
 """The size of the RSA key that brings masking keys to a member: 128 bits of security (NIST SP 800-57, part 1)."""
 TRANSPORT_KEY_BYTES: Final = TRANSPORT_KEY_BITS // 8
 TRANSPORT_KEY_EXPONENT: Final = 65_537
 
-_AES: Final[Template] = ((CKA.CLASS, CKO.SECRET_KEY), (CKA.KEY_TYPE, CKK.AES))
-FIXED: Final[Template] = ((CKA.COPYABLE, False), (CKA.MODIFIABLE, False))
-_NO_SIGNATURES: Final[Template] = ((CKA.SIGN, False), (CKA.VERIFY, False), (CKA.DERIVE, False))
-
-TENANT_KEY: Final[Template] = (
-    *_AES,
-    (CKA.PRIVATE, True),
-    (CKA.SENSITIVE, True),
-    (CKA.EXTRACTABLE, False),
-    (CKA.ENCRYPT, True),
-    (CKA.DECRYPT, True),
-    (CKA.WRAP, False),
-    (CKA.UNWRAP, False),
-    *_NO_SIGNATURES,
-    *FIXED,
-)
+TENANT_KEY: Final = ENCRYPTION_KEY
 """Attributes of an imported (unwrapped) tenant key."""
 
 NEW_TENANT_KEY: Final[Template] = (
-    *_AES,
+    *AES,
     (CKA.VALUE_LEN, KEY_BYTES),
     (CKA.TOKEN, False),
     (CKA.PRIVATE, True),
@@ -53,13 +36,13 @@ NEW_TENANT_KEY: Final[Template] = (
     (CKA.DECRYPT, False),
     (CKA.WRAP, False),
     (CKA.UNWRAP, False),
-    *_NO_SIGNATURES,
+    *NO_SIGNATURES,
     *FIXED,
 )
 """Attributes of a newly generated tenant key. It is a session object, private to the process that wraps it."""
 
 MASKING_ATTRIBUTES: Final[Template] = (
-    *_AES,
+    *AES,
     (CKA.PRIVATE, True),
     (CKA.SENSITIVE, True),
     (CKA.EXTRACTABLE, True),
@@ -68,14 +51,14 @@ MASKING_ATTRIBUTES: Final[Template] = (
     (CKA.DECRYPT, False),
     (CKA.WRAP, True),
     (CKA.UNWRAP, True),
-    *_NO_SIGNATURES,
+    *NO_SIGNATURES,
 )
 
 MASKING_KEY: Final[Template] = (*MASKING_ATTRIBUTES, (CKA.UNWRAP_TEMPLATE, TENANT_KEY), *FIXED)
 """Attributes of the masking key. It must be extractable, or a lost member could never be replaced."""
 
 NEW_MASKING_KEY: Final[Template] = (
-    *_AES,
+    *AES,
     (CKA.VALUE_LEN, KEY_BYTES),
     (CKA.TOKEN, False),
     (CKA.PRIVATE, True),
@@ -85,13 +68,13 @@ NEW_MASKING_KEY: Final[Template] = (
     (CKA.DECRYPT, False),
     (CKA.WRAP, False),
     (CKA.UNWRAP, False),
-    *_NO_SIGNATURES,
+    *NO_SIGNATURES,
     *FIXED,
 )
 """Attributes of the newly generated masking key, before the first member imports it as all later members do."""
 
 CARRIER_KEY: Final[Template] = (
-    *_AES,
+    *AES,
     (CKA.VALUE_LEN, KEY_BYTES),
     (CKA.TOKEN, False),
     (CKA.PRIVATE, True),
@@ -101,7 +84,7 @@ CARRIER_KEY: Final[Template] = (
     (CKA.DECRYPT, False),
     (CKA.WRAP, True),
     (CKA.UNWRAP, True),
-    *_NO_SIGNATURES,
+    *NO_SIGNATURES,
     (CKA.UNWRAP_TEMPLATE, (*MASKING_ATTRIBUTES, *FIXED)),
     *FIXED,
 )

@@ -5,11 +5,8 @@ at the end of its input, when a call times out, and after any failure of the mod
 a freshly loaded module.
 """
 
-import os
 import signal
-import sys
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 from keycluster.cluster.wire.frames import LENGTH_BYTES, frame
@@ -51,10 +48,10 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     decode_batch,
     encode,
 )
-from keycluster.node.hsm.token.pkcs11.module import Module, ModuleUnfit, Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.objects import OpenToken, check_pins, labelled_slots, make_token
-from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
-from keycluster.node.system.hardening import harden
+from keycluster.node.hsm.token.pkcs11.objects import OpenToken, check_pins, make_token
+from keycluster.node.pkcs11.child import run_child
+from keycluster.node.pkcs11.module import Module, ModuleUnfit, Pkcs11Error, labelled_slots
+from keycluster.node.pkcs11.token_files import TokenFiles
 
 if TYPE_CHECKING:  # These import `cryptography`, so a process loads them only when it needs them.
     from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
@@ -198,15 +195,5 @@ def serve(questions: BinaryIO, answers: BinaryIO) -> None:
         answers.flush()
 
 
-def main(loop: Callable[[BinaryIO, BinaryIO], None] = serve) -> None:
-    harden()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C also reaches the node, which then stops this process.
-    answers = os.dup(sys.stdout.fileno())
-    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Some modules print to standard output.
-    with suppress(BrokenPipeError):  # The node has exited.
-        loop(sys.stdin.buffer, os.fdopen(answers, "wb"))
-    os._exit(0)  # Skips the module's exit handlers, which crash in some modules.
-
-
 if __name__ == "__main__":
-    main()
+    run_child(serve)

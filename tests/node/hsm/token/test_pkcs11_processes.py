@@ -23,7 +23,7 @@ from keycluster.node.hsm.token.interface import (
 from keycluster.node.hsm.token.pkcs11.messages import Batch, MakeKey, MakeToken, UseKeys, encode
 from keycluster.node.hsm.token.pkcs11.process import PROGRAM
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets, make_token
-from keycluster.node.hsm.token.pkcs11.token_files import COPY, LOCK, TOKEN_FILE, TokenFiles
+from keycluster.node.pkcs11.token_files import COPY, LOCK, TOKEN_FILE, TokenFiles
 from tests.support.full import FULL
 from tests.support.node.hsm.token.faults import Faults
 from tests.support.node.hsm.token.tokens import SECRET, opened, settings

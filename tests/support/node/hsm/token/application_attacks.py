@@ -29,10 +29,10 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     Operate,
     TakeApplicationKey,
 )
-from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_BYTES, application_label
-from keycluster.node.hsm.token.pkcs11.structures import Mechanisms
 from keycluster.node.hsm.token.pkcs11.templates import changed
+from keycluster.node.pkcs11.module import Pkcs11Error
+from keycluster.node.pkcs11.structures import Mechanisms
 from tests.support.node.hsm.token import crypto_user
 from tests.support.node.hsm.token.crypto_user import KNOWN, NAME, READABLE, CryptoUser, weakened
 

@@ -25,12 +25,12 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     TakeKey,
     WrapMaskingKey,
 )
-from keycluster.node.hsm.token.pkcs11.module import Module, Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_AAD, PROOF_BYTES, OpenToken
-from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template
-from keycluster.node.hsm.token.pkcs11.templates import KEY_BYTES
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, TokenSecrets
-from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
+from keycluster.node.pkcs11.attributes import KEY_BYTES
+from keycluster.node.pkcs11.module import Module, Pkcs11Error
+from keycluster.node.pkcs11.structures import Mechanism, Mechanisms, Template
+from keycluster.node.pkcs11.token_files import TokenFiles
 
 AES: Template = ((CKA.CLASS, CKO.SECRET_KEY), (CKA.KEY_TYPE, CKK.AES))
 READABLE: Template = ((CKA.SENSITIVE, False), (CKA.EXTRACTABLE, True))

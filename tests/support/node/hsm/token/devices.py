@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKU
-from keycluster.node.hsm.token.pkcs11 import softhsm
-from keycluster.node.hsm.token.pkcs11.module import Module
-from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
+from keycluster.node.pkcs11 import softhsm
+from keycluster.node.pkcs11.module import Module
+from keycluster.node.pkcs11.token_files import TokenFiles
 from keycluster.node.settings import device
 from keycluster.node.settings.device import DeviceConfig
 from keycluster.node.settings.toml_file import write_toml

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from keycluster.node.hsm.token.pkcs11.softhsm import variables
-from keycluster.node.hsm.token.pkcs11.token_files import COPY, TOKEN_FILE, TokenFiles
+from keycluster.node.pkcs11.softhsm import variables
+from keycluster.node.pkcs11.token_files import COPY, TOKEN_FILE, TokenFiles
 
 
 def new_file(folder: Path, label: str) -> Path:

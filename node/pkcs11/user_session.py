@@ -5,10 +5,9 @@ from contextlib import suppress
 from typing import Final
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR, CKU, TokenFlag
-from keycluster.node.hsm.token.pkcs11.module import Module, Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.objects import labelled_slots
-from keycluster.node.hsm.token.pkcs11.structures import Mechanisms, Template
-from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
+from keycluster.node.pkcs11.module import Module, Pkcs11Error, labelled_slots
+from keycluster.node.pkcs11.structures import Mechanisms, Template
+from keycluster.node.pkcs11.token_files import TokenFiles
 
 PIN_BYTES_MAX: Final = 1_024
 _PIN_ERRORS: Final = (CKR.PIN_INCORRECT, CKR.PIN_INVALID, CKR.PIN_LEN_RANGE)

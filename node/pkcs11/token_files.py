@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from keycluster.node.hsm.token.pkcs11.structures import LABEL_BYTES
+from keycluster.node.pkcs11.structures import LABEL_BYTES
 
 CONFIGURATION: Final = "SOFTHSM2_CONF"
 """The environment variable that locates SoftHSM's configuration. If unset, the module isn't a SoftHSM that we manage.

@@ -10,10 +10,9 @@ from ctypes import POINTER, byref, c_char_p, c_ubyte, c_ulong, c_void_p
 from dataclasses import dataclass
 from typing import Any, Final
 
-from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
+from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES, GCM_TAG_BYTES
 from keycluster.cluster.wire.pkcs11 import CKR, SessionFlag
-from keycluster.node.hsm.token.interface import TAG_BYTES
-from keycluster.node.hsm.token.pkcs11.structures import (
+from keycluster.node.pkcs11.structures import (
     LABEL_BYTES,
     Attribute,
     FunctionList,
@@ -307,7 +306,7 @@ class Module:
         """Returns the nonce and the ciphertext with its tag. Modules in FIPS mode replace `nonce` with their own."""
         gcm = self._gcm
         self._call["C_EncryptInit"](session, gcm.mechanism(nonce, aad), key)
-        output, length = gcm.output(len(plaintext) + TAG_BYTES)
+        output, length = gcm.output(len(plaintext) + GCM_TAG_BYTES)
         self._call["C_Encrypt"](session, plaintext, len(plaintext), output, byref(length))
         return gcm.nonce.raw, ctypes.string_at(output, length.value)
 
@@ -319,3 +318,7 @@ class Module:
         output, length = gcm.output(len(ciphertext))
         self._call["C_Decrypt"](session, ciphertext, len(ciphertext), output, byref(length))
         return ctypes.string_at(output, length.value)
+
+
+def labelled_slots(module: Module, label: str) -> list[int]:
+    return [slot for slot in module.slots() if module.token_info(slot).label == label]

@@ -4,9 +4,8 @@ import ctypes
 from ctypes import byref, c_char, c_char_p, c_ubyte, c_ulong, c_void_p
 from typing import Any, Final, TypeAlias, Union
 
-from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES, Hash
+from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES, GCM_NONCE_BYTES, GCM_TAG_BYTES, Hash
 from keycluster.cluster.wire.pkcs11 import CKD, CKG, CKM, CKZ, FUNCTIONS
-from keycluster.node.hsm.token.interface import NONCE_BYTES, TAG_BYTES
 
 LABEL_BYTES: Final = 32
 OUTPUT_BYTES: Final = 16 << 10
@@ -158,9 +157,9 @@ class Gcm:
     """Reusable AES-GCM parameters and buffers. Allocating them for each call would take a fifth of the call's time."""
 
     def __init__(self) -> None:
-        self.nonce = ctypes.create_string_buffer(NONCE_BYTES)
+        self.nonce = ctypes.create_string_buffer(GCM_NONCE_BYTES)
         self._parameters = _GcmParameters(
-            ctypes.addressof(self.nonce), NONCE_BYTES, NONCE_BYTES * 8, None, 0, TAG_BYTES * 8
+            ctypes.addressof(self.nonce), GCM_NONCE_BYTES, GCM_NONCE_BYTES * 8, None, 0, GCM_TAG_BYTES * 8
         )
         self._mechanism = Mechanism(CKM.AES_GCM, ctypes.addressof(self._parameters), ctypes.sizeof(self._parameters))
         self._output = ctypes.create_string_buffer(OUTPUT_BYTES)

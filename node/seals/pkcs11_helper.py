@@ -1,7 +1,7 @@
 """A helper process that encrypts or decrypts one secret with a key in a PKCS #11 token.
 
 A node runs it if the node's secrets on disk are encrypted with a token's key. That configuration is called a `pkcs11`
-seal (node/seals/programs.py). Only this process reads the PIN.
+seal (`programs.py`). Only this process reads the PIN.
 
 If the token's AES-GCM works, the ciphertext is nonce 12 ‖ AES-GCM ciphertext ‖ tag 16. Otherwise the token encrypts a
 fresh data key, which encrypts the secret in software and authenticates all preceding bytes:
@@ -17,13 +17,12 @@ from typing import Final
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
+from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES, GCM_NONCE_BYTES
 from keycluster.cluster.wire.pkcs11 import CKA, DEVICE_FAULTS
-from keycluster.node.hsm.token.interface import NONCE_BYTES
-from keycluster.node.hsm.token.pkcs11.module import ModuleUnfit, Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.structures import Template
-from keycluster.node.hsm.token.pkcs11.templates import KEY_BYTES, TENANT_KEY
-from keycluster.node.hsm.token.pkcs11.user_session import PinUnreadable, SessionError, UserSession, WrongPin
+from keycluster.node.pkcs11.attributes import ENCRYPTION_KEY, KEY_BYTES
+from keycluster.node.pkcs11.module import ModuleUnfit, Pkcs11Error
+from keycluster.node.pkcs11.structures import Template
+from keycluster.node.pkcs11.user_session import PinUnreadable, SessionError, UserSession, WrongPin
 from keycluster.node.seals.programs import HelperRequest, HelperResponse, PinRejected, serve_helper
 from keycluster.node.seals.sealing import FIXED_NONCE, SealError, SealUnavailable
 from keycluster.node.system.hardening import harden
@@ -55,7 +54,7 @@ def handle(request: HelperRequest) -> HelperResponse:
 
 
 def _generate_key(session: UserSession, label: str) -> int:
-    template: Template = ((CKA.TOKEN, True), (CKA.LABEL, label.encode()), (CKA.VALUE_LEN, KEY_BYTES), *TENANT_KEY)
+    template: Template = ((CKA.TOKEN, True), (CKA.LABEL, label.encode()), (CKA.VALUE_LEN, KEY_BYTES), *ENCRYPTION_KEY)
     try:
         return session.module.generate_key(session.handle, template)
     except Pkcs11Error as error:
@@ -68,7 +67,7 @@ def _generate_key(session: UserSession, label: str) -> int:
 def _encrypt_gcm(session: UserSession, key: int, secret: bytes) -> bytes | None:
     """Returns None unless a round trip works. Some tokens list AES-GCM, but have their own convention for nonces."""
     try:
-        ciphertext = b"".join(session.module.encrypt(session.handle, key, os.urandom(NONCE_BYTES), secret, AAD))
+        ciphertext = b"".join(session.module.encrypt(session.handle, key, os.urandom(GCM_NONCE_BYTES), secret, AAD))
         return ciphertext if _decrypt(session, key, ciphertext) == secret else None
     except Pkcs11Error as error:
         if error.code in DEVICE_FAULTS:  # A passing fault must not select a format that older releases can't open.
@@ -87,7 +86,7 @@ def _encrypt_cbc(session: UserSession, key: int, secret: bytes) -> bytes:
 def _decrypt(session: UserSession, key: int, content: bytes) -> bytes:
     header, rest = content[: _CBC_HEADER.size], content[_CBC_HEADER.size :]
     if not (rest and header.startswith(CBC_MAGIC)):
-        return session.module.decrypt(session.handle, key, content[:NONCE_BYTES], content[NONCE_BYTES:], AAD)
+        return session.module.decrypt(session.handle, key, content[:GCM_NONCE_BYTES], content[GCM_NONCE_BYTES:], AAD)
     _, iv, encrypted_key = _CBC_HEADER.unpack(header)
     return AESGCM(session.cbc(key, iv, encrypted_key, encrypts=False)).decrypt(FIXED_NONCE, rest, header)
 
