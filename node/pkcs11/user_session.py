@@ -5,11 +5,13 @@ from contextlib import suppress
 from typing import Final
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR, CKU, TokenFlag
+from keycluster.host.text import read_text
 from keycluster.node.pkcs11.module import Module, Pkcs11Error, labelled_slots
 from keycluster.node.pkcs11.structures import Mechanisms, Template
 from keycluster.node.pkcs11.token_files import TokenFiles
 
 PIN_BYTES_MAX: Final = 1_024
+PIN_FILE_BYTES_MAX: Final = 65_536
 _PIN_ERRORS: Final = (CKR.PIN_INCORRECT, CKR.PIN_INVALID, CKR.PIN_LEN_RANGE)
 
 
@@ -93,10 +95,12 @@ class UserSession:
 def _read_pin(path: str) -> bytes:
     try:
         with open(path, "rb") as file:
-            pin = file.readline(PIN_BYTES_MAX + 1).rstrip(b"\r\n")
+            pin = read_text(file.read(PIN_FILE_BYTES_MAX)).partition("\n")[0].encode()
     except OSError as error:
         raise PinUnreadable(f"{path}: the PIN file can't be read: {error.strerror}") from None
+    # These errors aren't permanent: an editor may be rewriting the file.
+    except ValueError as error:
+        raise SessionError(f"{path}: {error}") from None
     if not 0 < len(pin) <= PIN_BYTES_MAX:
-        # Not permanent: an editor may be rewriting the file.
         raise SessionError(f"{path}: the first line must be a PIN of 1 to {PIN_BYTES_MAX} bytes")
     return pin

@@ -23,7 +23,7 @@ from keycluster.node.seals.sealing import SealError, SealUnavailable
 from keycluster.node.seals.source import owner_of
 from keycluster.node.settings.seals import SealConfig, SealKind
 from tests.support.node.hsm.token import tokens
-from tests.support.node.hsm.token.devices import key_value, softhsm_device
+from tests.support.node.hsm.token.devices import PIN, key_value, softhsm_device
 from tests.support.node.hsm.token.faults import Faults, build
 from tests.support.node.identity.seals import DISK, REGION, SECRETS, sealed_node, secrets_in, slow_name_server
 from tests.support.node.system.s3_server import moto_server, without_proxies
@@ -75,6 +75,22 @@ def test_a_token_opens_the_node_and_gets_each_wrong_pin_once(tmp_path, monkeypat
     usage, access = tokens.shown_keys(module, pin)["seal"]
     assert usage == "encrypt, decrypt"
     assert "never extractable" in access
+
+
+@pytest.mark.slow
+def test_the_encoding_of_a_pin_file_costs_no_attempt(tmp_path):
+    faults = Faults(build(tmp_path), tmp_path / "faults")
+    device = faults.around(softhsm_device(tmp_path, "seal"))
+    settings = {name: getattr(device, name) for name in ("module", "token", "pin_file", "variables")}
+    seal, owner = SealConfig(SealKind.PKCS11, key="seal", **settings), devices.SealOwner("", "a", tmp_path, DISK)
+    for content, reason in ((b"", "it is empty"), (b"caf\xe9\n", "save the file as UTF-8"), (b"\nx", "first line")):
+        device.pin_file.write_bytes(content)
+        with pytest.raises(SealUnavailable, match=reason):
+            devices.encrypt_secret(seal, owner, bytes(32))
+    assert faults.calls("C_Login") == 0
+    for encoding in ("utf-8-sig", "utf-16"):
+        device.pin_file.write_bytes(f"{PIN}\r\n".encode(encoding))
+        assert devices.encrypt_secret(seal, owner, bytes(32)).content
 
 
 @pytest.mark.slow

@@ -178,6 +178,13 @@ async def test_a_rejected_pin_is_tried_once_across_restarts_until_its_file_chang
                 await until_usable(device)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+async def test_a_byte_order_mark_is_no_part_of_the_pin(config, encoding):
+    config.pin_file.write_bytes(f"{PIN}\r\na comment\r\n".encode(encoding))
+    async with opened(device := device_of(config)):
+        await device.verify(A)
+
+
 async def test_a_device_that_is_absent_at_the_start_is_found_later(config, tmp_path):
     [token] = config.pin_file.parent.glob("tokens/*/")
     token.rename(tmp_path / "unplugged")
