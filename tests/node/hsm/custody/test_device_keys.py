@@ -296,7 +296,7 @@ async def test_a_restore_keeps_the_device_key_in_force(tmp_path, is_backup_older
         before, older = await encrypt(cluster), await back_up(cluster)
         await cluster.running[0].sharing.set_device_key(FIRST, entropy=cluster.environment.entropy)
         newer = await back_up(cluster)
-        assert [(each[7], read_backup(each).header.device_keys) for each in (older, newer)] == [(1, ()), (3, (FIRST,))]
+        assert [(each[7], read_backup(each).header.device_keys) for each in (older, newer)] == [(2, ()), (3, (FIRST,))]
 
         journal = [entry_for(AdoptDeviceKey(FIRST), 0)] if is_backup_older else []
         report = await lose_and_restore(cluster, older if is_backup_older else newer, journal=journal)
