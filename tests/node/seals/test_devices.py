@@ -87,10 +87,10 @@ def test_the_encoding_of_a_pin_file_costs_no_attempt(tmp_path):
         device.pin_file.write_bytes(content)
         with pytest.raises(SealUnavailable, match=reason):
             devices.encrypt_secret(seal, owner, bytes(32))
-    assert faults.calls("C_Login") == 0
     for encoding in ("utf-8-sig", "utf-16"):
         device.pin_file.write_bytes(f"{PIN}\r\n".encode(encoding))
         assert devices.encrypt_secret(seal, owner, bytes(32)).content
+    assert faults.calls("C_Login") == 2
 
 
 @pytest.mark.slow
