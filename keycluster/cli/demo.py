@@ -41,7 +41,6 @@ START_S_MAX = 60.0
 RECOVER_S_MAX = 10.0
 DELIVER_S_MAX = 30.0
 CONTEXT = {"purpose": "demo"}
-TOKENS = {"pkcs11": "SoftHSM2", "software": "software tokens (no SoftHSM2)"}
 
 console = Console(highlight=False)
 
@@ -82,8 +81,7 @@ def main() -> int:
         try:
             endpoints = _wait_for_region(Path(folder) / "endpoints.json", region, complaints)
             _done(f"three nodes are serving, in {', '.join(node['az'] for node in endpoints['nodes'])}", began)
-            tokens = TOKENS[endpoints["hsm"]["nodes"][0]["token"]]
-            console.print(f"    and two HSM nodes of one tenant, with {tokens}")
+            console.print("    and two HSM nodes of one tenant")
             trio.run(_demonstrate, Path(folder), endpoints)
         finally:
             region.send_signal(signal.SIGTERM)

@@ -19,7 +19,10 @@ from keycluster import KeyClient
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.types import NodeId
 from keycluster.node.identity import pki
-from keycluster.node.system.environment import RealClock, RealEntropy
+from keycluster.node.config import DEV_SETTINGS
+from keycluster.node.identity.access_keys import generate_access_key
+from keycluster.node.pkcs11 import softhsm
+from keycluster.node.system.environment import RealClock, RealEntropy, real_environment
 from keycluster.node.system.network import RealNetwork
 from keycluster.simulations.benchmarks import bare_native
 from keycluster.simulations.benchmarks.bare_aws import BareAwsServer
@@ -157,6 +160,16 @@ class Region:
                     if all(server.state == "ready" for server in servers):
                         return [server.pid for server in servers if server.pid is not None]
                     await trio.sleep(0.05)
+
+
+def prefer_softhsm(folder: Path) -> None:
+    """Prepares a new directory of `keycluster dev` so that its HSM nodes get SoftHSM2 tokens, if that is installed."""
+    if softhsm.library() is not None:
+        settings = {"account": "111122223333", "regions": {}, "hsm": {"region": REGION, "token": "pkcs11", "nodes": []}}
+        key = generate_access_key(real_environment().entropy)
+        settings |= {"access_key_id": key.access_key_id, "secret_access_key": key.secret}
+        folder.mkdir(mode=0o700, exist_ok=True)
+        (folder / DEV_SETTINGS).write_text(json.dumps(settings))
 
 
 @contextmanager

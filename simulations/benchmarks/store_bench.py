@@ -1,6 +1,6 @@
 """Measures the cost of keys in a custom key store, relative to the region's own keys and to calling the token directly.
 
-One KMS node and two HSM nodes run as `keycluster dev` starts them, with SoftHSM2 if it is installed.
+One KMS node and two HSM nodes run as `keycluster dev` starts them, but with SoftHSM2 if it is installed.
 
 python -m keycluster.simulations.benchmarks.store_bench --seconds 2 --rounds 3
 """
@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -26,7 +26,7 @@ from keycluster import KeyClient
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.simulations.benchmarks.bare_token import IN_FLIGHT
 from keycluster.simulations.benchmarks.light import Load, count_frame_replies, drive
-from keycluster.simulations.benchmarks.processes import Region, processor_seconds, region
+from keycluster.simulations.benchmarks.processes import Region, prefer_softhsm, processor_seconds, region
 from keycluster.simulations.benchmarks.ready_made import PLAINTEXT, logged_in, native_unit
 
 BARE_TOKEN: Final = "keycluster.simulations.benchmarks.bare_token"  # noqa: S105
@@ -64,10 +64,10 @@ class _Keys:
 
 def measure_store(*, seconds: float, rounds: int, tell: Callable[[str], None]) -> dict[str, Any]:
     """Starts the nodes and runs the measurements."""
-    with (
-        tempfile.TemporaryDirectory(prefix="keycluster-bench-") as folder,
-        region(Path(folder), nodes=1, hsms=2) as one,
-    ):
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keycluster-bench-")))
+        prefer_softhsm(folder)
+        one = stack.enter_context(region(folder, nodes=1, hsms=2))
         hsms = one.endpoints()["hsm"]["nodes"]
         keys = trio.run(_new_keys, one)
         rows = []

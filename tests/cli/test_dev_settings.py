@@ -11,6 +11,7 @@ from keycluster.cli.tree import build_parser
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.pkcs11 import softhsm
 from keycluster.node.system.hardening import Hardening
+from keycluster.simulations.benchmarks.processes import prefer_softhsm
 
 
 def settled(folder: Path, *options: str) -> DevSettings:
@@ -51,12 +52,11 @@ def test_the_folder_is_remembered(tmp_path: Path) -> None:
 
 
 def test_hsm_nodes_are_remembered_with_their_kind_of_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are in different AZs of the first region. More can be added, but they can't switch to SoftHSM2."""
-    monkeypatch.setattr(softhsm, "library", lambda: None)
+    """They are in different AZs of the first region. More can be added. An installed SoftHSM2 is ignored."""
+    monkeypatch.setattr(softhsm, "library", lambda: Path("libsofthsm2.so"))
     first = settled(tmp_path, "--regions", "us-east-1,eu-west-1", "--nodes", "1", "--hsm", "2").hsm
     assert first is not None
     assert [(node.id, node.az) for node in first.nodes] == [("hsm1", "us-east-1a"), ("hsm2", "us-east-1b")]
-    monkeypatch.setattr(softhsm, "library", lambda: Path("libsofthsm2.so"))
     assert settled(tmp_path).hsm == first
     more = settled(tmp_path, "--hsm", "3")
     assert more.hsm is not None
@@ -64,6 +64,14 @@ def test_hsm_nodes_are_remembered_with_their_kind_of_token(tmp_path: Path, monke
     assert len(set(more.ports)) == 2 * 3 + 3 * 2
     with pytest.raises(CommandFailed, match="--hsm: 3 to 9, not 2"):
         settled(tmp_path, "--hsm", "2")
+
+
+def test_a_directory_with_softhsm_tokens_keeps_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(softhsm, "library", lambda: Path("libsofthsm2.so"))
+    prefer_softhsm(tmp_path)
+    settings = settled(tmp_path, "--hsm", "2")
+    assert (settings.hsm.token, len(settings.hsm.nodes)) == (TokenKind.PKCS11, 2)
+    assert list(settings.regions) == [settings.hsm.region]
 
 
 def test_one_hsm_node_is_refused(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 @pytest.fixture(scope="module")
 def full(tmp_path_factory):
     """A console whose operator's account has everything, a custom key store included."""
-    region = DevRegion(tmp_path_factory.mktemp("pages") / "region", "--nodes", "1", "--hsm", "2").with_software_tokens()
+    region = DevRegion(tmp_path_factory.mktemp("pages") / "region", "--nodes", "1", "--hsm", "2")
     try:
         with console_site(region.start()) as site:
             client = site.operator.client

@@ -31,7 +31,7 @@ class Site:
         """Returns once each region has a snapshot. `dev` has no archive option, so it only creates the nodes."""
         dev = self.dev = DevRegion(self._directory / "dev", "--nodes", "1", *options)
         self._stack.callback(dev.stop)
-        regions = dev.with_software_tokens().start().read()["regions"]
+        regions = dev.start().read()["regions"]
         for region in regions:
             options = (f"--endpoints={dev.endpoints_file}", f"--region={region}", f"--shares-to=shares-{region}")
             self.machines.run("recovery-key", "create", "--shares=2/2", *options)

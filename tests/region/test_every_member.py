@@ -61,7 +61,7 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
         tmp_path_factory.mktemp("region") / "region", "--nodes", "1", "--hsm", "2", "--regions", f"us-east-1,{LINKED}"
     )
     try:
-        yield running.with_software_tokens().start()
+        yield running.start()
     finally:
         running.stop()
 

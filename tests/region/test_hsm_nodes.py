@@ -21,6 +21,7 @@ from kmip.core.enums import OpaqueDataType
 from kmip.pie.client import ProxyKmipClient
 from kmip.pie.objects import OpaqueObject
 
+from keycluster.simulations.benchmarks.processes import prefer_softhsm
 from tests.support.full import FULL
 from tests.support.region.dev_region import REGION, DevRegion, dev_region
 from tests.support.waiting import wait_for
@@ -33,8 +34,8 @@ Aws = Callable[..., Any]
 def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
     """One KMS node and two HSM nodes. A full run uses SoftHSM2 if it is installed."""
     running = DevRegion(tmp_path_factory.mktemp("hsm") / "region", "--nodes", "1", "--hsm", "2")
-    if not FULL:
-        running.with_software_tokens()
+    if FULL:
+        prefer_softhsm(running.folder)
     try:
         yield running.start()
     finally:
@@ -148,6 +149,7 @@ def test_keys_come_again_with_their_hsms_and_go_with_them(region: DevRegion) -> 
 @pytest.mark.timeout(300)
 def test_keys_outlast_an_outage_of_their_hsms_but_not_their_loss(tmp_path: Path) -> None:
     """`dev` reports that it is ready only once the store works, even if the region has recorded an outage."""
+    prefer_softhsm(tmp_path / "region")
     with dev_region(tmp_path / "region", "--nodes", "1", "--hsm", "2") as region:
         kms = region.boto3(region.node("n1"))
         in_store = {"Origin": "AWS_CLOUDHSM", "CustomKeyStoreId": region.read()["hsm"]["custom_key_store_id"]}
@@ -167,6 +169,7 @@ def test_keys_outlast_an_outage_of_their_hsms_but_not_their_loss(tmp_path: Path)
 def test_first_start_that_was_killed_goes_on(tmp_path: Path, after_s: float) -> None:
     """Sends SIGKILL at some point during the creation of the cluster, its members and the store."""
     region = DevRegion(tmp_path / "region", "--nodes", "1", "--hsm", "2")
+    prefer_softhsm(region.folder)  # With software tokens, the start would be over before most of the kills.
     first = subprocess.Popen(
         [sys.executable, "-m", "keycluster", "dev", "--dir", str(region.folder), "--nodes", "1", "--hsm", "2"],
         stdout=subprocess.DEVNULL,

@@ -32,7 +32,7 @@ WAYS = {
 @contextmanager
 def leak_finder(directory, *options, plant=""):
     """Starts a region, and yields a function that returns the leaks of a path."""
-    region = DevRegion(directory / "region", *options).with_software_tokens()
+    region = DevRegion(directory / "region", *options)
 
     def find(path, way="native"):
         with closing(path(soak.Caller(region, clients.ways[WAYS[way]]))) as repetitions:

@@ -210,7 +210,7 @@ async def test_a_kms_node_never_has_a_store_key(tmp_path: Path) -> None:
     """The key isn't in the node's memory, files or traffic, although the same search finds it once it is put in a
     description. The node's disk and seal can decrypt ciphertexts of the region's own keys, but not of the store's key.
     """
-    region = DevRegion(tmp_path / "region", "--nodes", "1", "--hsm", "2", program=[READABLE]).with_software_tokens()
+    region = DevRegion(tmp_path / "region", "--nodes", "1", "--hsm", "2", program=[READABLE])
     try:
         await trio.to_thread.run_sync(region.start)
         [node] = region.nodes()

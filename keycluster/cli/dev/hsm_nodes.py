@@ -3,7 +3,7 @@
     DIR/hsm/tenant/             the tenant directory
     DIR/hsm/officer-password    its passphrase
     DIR/hsm/kmip/               the certificate and key of a KMIP client
-    DIR/hsm/NODE/               node.toml, seal.key, data/, softhsm/, node.log
+    DIR/hsm/NODE/               node.toml, seal.key, data/, node.log, and softhsm/ if the cluster has SoftHSM2 tokens
 
 Each HSM node is a separate process, even if the region's only KMS node runs inside `dev`.
 """
@@ -231,10 +231,8 @@ class DevHsms:
 
     def lines(self, store: str | None) -> list[str]:
         """Returns the human-readable summary of the cluster."""
-        tokens = "SoftHSM2 tokens"
-        if self._settings.token is TokenKind.SOFTWARE:
-            tokens = "software tokens (SoftHSM2 wasn't found: run `make softhsm` and use a new directory)"
-        lines = [f"HSM cluster {self.officer.tenant.cluster_id} has {tokens}"]
+        tokens = "software" if self._settings.token is TokenKind.SOFTWARE else "SoftHSM2"
+        lines = [f"HSM cluster {self.officer.tenant.cluster_id} has {tokens} tokens"]
         lines += [
             f"  {node.id}  {node.az}  kmip {HOST}:{node.kmip_port}   pid {self._pids[node.id]}"
             for node in self._settings.nodes

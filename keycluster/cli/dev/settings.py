@@ -28,7 +28,6 @@ from keycluster.node.identity.access_keys import (
     check_access_key,
     generate_access_key,
 )
-from keycluster.node.pkcs11 import softhsm
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.settings.values import parse_objects
 from keycluster.node.system.environment import RealEntropy
@@ -84,7 +83,7 @@ class DevHsmCluster(Struct):
     region: str
     """The region whose custom key store uses the cluster."""
     token: TokenKind
-    """The kind of token that all HSM nodes use. It can't change."""
+    """The kind of token that all HSM nodes use. It can't change. A new cluster gets the software token."""
     nodes: list[DevHsm]
     has_store: bool = False
     """Whether `dev` has created and connected a store. Afterwards the user manages it."""
@@ -251,8 +250,7 @@ def _add_nodes(options: argparse.Namespace, nodes: list[DevNode], region: str, p
 
 def _add_hsms(wanted: int, settings: DevSettings, ports: "_Ports") -> None:
     if settings.hsm is None:
-        kind = TokenKind.SOFTWARE if softhsm.library() is None else TokenKind.PKCS11
-        settings.hsm = DevHsmCluster(next(iter(settings.regions)), kind, [])
+        settings.hsm = DevHsmCluster(next(iter(settings.regions)), TokenKind.SOFTWARE, [])
     region, nodes = settings.hsm.region, settings.hsm.nodes
     at_least = max(HSMS_MIN, len(nodes))
     if not at_least <= wanted <= HSMS_MAX:

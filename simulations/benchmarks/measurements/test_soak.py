@@ -235,7 +235,7 @@ def test_resources_stay_flat(tmp_path: Path) -> None:
     options = ("--tls", "--processes", "2", "--hsm", "2", "--regions", f"{REGION},{LINKED}")
     region = DevRegion(tmp_path / "region", *options)
     try:
-        soak(region.with_software_tokens().start())
+        soak(region.start())
     finally:
         region.stop()
 

@@ -16,14 +16,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
-from unittest.mock import patch
 
-from keycluster.cli.dev.settings import FILE_NAME, is_free, settle
-from keycluster.cli.main import build_parser
+from keycluster.cli.dev.settings import FILE_NAME, is_free
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
 from keycluster.node.config import NodeConfig, write_config
-from keycluster.node.pkcs11 import softhsm
 from keycluster.node.settings.listeners import ListenerConfig
 from keycluster.node.settings.seals import SealConfig, SealKind
 from tests.support.full import FULL
@@ -199,13 +196,6 @@ class DevRegion:
     def hsms(self) -> list[int]:
         """The pids of the HSM nodes."""
         return [node["pid"] for node in self.read()["hsm"]["nodes"]]
-
-    def with_software_tokens(self) -> Self:
-        """Selects software tokens even if SoftHSM2 is installed. The directory must not exist yet."""
-        self.folder.mkdir(mode=0o700)
-        with patch.object(softhsm, "library", return_value=None):
-            settle(build_parser().parse_args(["dev", "--dir", str(self.folder), *self._options]), self.folder)
-        return self
 
     def node_folder(self, name: str, region: str = REGION) -> Path:
         return self.folder / region / name
