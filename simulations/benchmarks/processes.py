@@ -18,8 +18,8 @@ import trio
 from keycluster import KeyClient
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.types import NodeId
-from keycluster.node.identity import pki
 from keycluster.node.config import DEV_SETTINGS
+from keycluster.node.identity import pki
 from keycluster.node.identity.access_keys import generate_access_key
 from keycluster.node.pkcs11 import softhsm
 from keycluster.node.system.environment import RealClock, RealEntropy, real_environment
