@@ -19,7 +19,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from keycluster.cluster import features
 from keycluster.cluster.consensus.peer_messages import DigestQuery, DigestReply
 from keycluster.cluster.leases.messages import Rollback, digests_differ
 from keycluster.cluster.raft.core import RaftCore
@@ -106,8 +105,6 @@ class DivergenceCheck:
             # A new leader may begin with an earlier index, at which the states hadn't diverged yet.
             if dispute is not None and own and own == digest and index >= dispute.index:
                 self._close()
-        elif self._core.version < features.DIGEST_MAJORITY.since:  # Older releases can't be asked.
-            self.stop_reason = f"the applied state at index {index} is not the leader's"
         elif dispute is None or dispute.leader != leader:
             self.dispute = _Dispute(leader, index, {self._core.node: own, leader: digest}, now, now)
             self._disputed = max(self._disputed, index)

@@ -158,7 +158,7 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     """Always `SEARCH_VERSION`. Clients of release 0.6.0 read it."""
     complete_until: UnixSeconds | None = None
     """All nodes had delivered their records from before this time when the search began, apart from `omissions`.
-    Absent if that is unknown: before region version 5, and with `own_files_only`."""
+    Absent if that is unknown, as with `own_files_only`."""
     slowest_node: str | None = None
     """The node whose deliveries limit `complete_until`."""
     accounts: tuple[str, ...] = ()

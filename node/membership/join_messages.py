@@ -91,7 +91,7 @@ class JoinRequest(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
     timing: LeaseTiming
     answer_key: Annotated[bytes, Meta(max_length=ANSWER_KEY_BYTES_MAX), Since(2)] = b""
     """Ephemeral public key to which the response's domain keys are wrapped. The joiner never stores the pair, so a
-    recorded join can't be decrypted later. If empty, the domain keys are wrapped to `wrap_public_key`."""
+    recorded join can't be decrypted later."""
     signature: Annotated[bytes, Meta(max_length=SIGNATURE_BYTES_MAX), Since(6)] = b""
     """The signature of `signed_content` by the private key of `peer_public_key`."""
 

@@ -343,7 +343,7 @@ METRICS: Final = (
     ),
     _one(
         "backup_verified",
-        "1 if there is a verified backup for the current recovery key. Absent while the region's version is below 3",
+        "1 if there is a verified backup for the current recovery key",
         lambda seen: seen.backups.last_backup is not None,
     ),
     _one("backup_age_seconds", "Age of the last verified backup, if there is one", lambda seen: seen.backup_age_s),

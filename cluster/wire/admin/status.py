@@ -73,7 +73,7 @@ class BackupExposure(Shape, frozen=True, kw_only=True):
     """The keys and key materials that neither the archive nor the newest verified backup has."""
 
     keys: int | None = None
-    """The keys that a restore would lose, or lose material of. Absent while the node counts, and below version 3."""
+    """The keys that a restore would lose, or lose material of. Absent while the node counts."""
     materials: int | None = None
     """Absent if `keys` is. Material in HSMs isn't counted: it is in no backup of a region."""
     oldest: UnixSeconds | None = None

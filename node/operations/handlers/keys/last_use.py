@@ -17,10 +17,7 @@ def get_key_last_usage(call: Invocation, request: wire.GetKeyLastUsageRequest) -
 
 
 def last_usage_of(call: Invocation, key: KeyRecord) -> wire.GetKeyLastUsageResponse:
-    """Returns the key's newest use, from the replicated state or from this node's own unreported uses.
-
-    There is no tracking start date until all nodes are upgraded, because older ones don't report key usage.
-    """
+    """Returns the key's newest use, from the replicated state or from this node's own unreported uses."""
     region = call.node.region_record
     told, own = load_key_use(call.node.view, key.key_id), call.node.uses.last(key_arn(region, key.account, key.key_id))
     use = own if told is None or (own is not None and own.time > told.time) else told
