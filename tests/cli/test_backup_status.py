@@ -26,13 +26,10 @@ def nightly(**exposure):
 @pytest.mark.parametrize(
     ("backups", "line", "warning"),
     [
-        (None, "", ""),  # A node of release 0.2.0.
-        (BackupStatus(records_backups=False), "recovery key: none", "no recovery key"),
-        (BackupStatus(records_backups=False, **KEY), "unknown until all nodes are upgraded", ""),
+        (BackupStatus(records_backups=True), "recovery key: none", "no recovery key"),
         (BackupStatus(records_backups=True, **KEY), "last verified backup: none", "no verified backup"),
         (BackupStatus(records_backups=True, last_backup=NOW - 25 * HOUR_S, **KEY), "(25 hours ago)", ""),
         (BackupStatus(records_backups=True, last_backup=NOW - 96 * HOUR_S, **KEY), "(4 days ago)", "4 days old"),
-        (BackupStatus(records_backups=True, last_backup=NOW, **KEY), "not backed up: unknown until all nodes", ""),
         (nightly(), "not backed up: unknown, n is still counting", ""),
         (nightly(keys=0, materials=0), "not backed up: 0 keys, 0 key materials (material in HSMs", ""),
         (
@@ -47,7 +44,7 @@ def nightly(**exposure):
         (archived(snapshot_hours=37), "(37 hours ago)", "last snapshot is 37 hours old"),
     ],
 )
-def test_status_warns_only_if_the_region_is_unprotected(backups: BackupStatus | None, line: str, warning: str) -> None:
+def test_status_warns_only_if_the_region_is_unprotected(backups: BackupStatus, line: str, warning: str) -> None:
     status = NodeStatusResponse(
         region="r", node_id="n", az="a", term=1, applied_index=1, settled_index=1, serving=True, members=(),
         cluster_time=NOW, backups=backups,

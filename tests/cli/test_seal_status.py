@@ -2,7 +2,6 @@
 
 import pytest
 
-from keycluster.cli.common.seal_status import untested_lines
 from keycluster.cluster.wire.admin import SealStatus
 from keycluster.health.checks.availability import restart_warning
 from keycluster.health.region import assess
@@ -16,7 +15,6 @@ from tests.support.health.statuses import member, status
         (["failed", "failed", "ok"], True),
         (["failed", "ok"], True),
         (["failed", "failed untested", "failed ok"], False),
-        (["failed", "", ""], False),  # An older release reports no seals.
         (["failed", "down", "ok"], True),
         (["down", "down", "ok"], False),
         ([], False),
@@ -31,8 +29,3 @@ def test_only_voters_without_any_usable_seal_count(voters, is_loud):
         if states != "down"
     ]
     assert bool(restart_warning(assess({}, statuses))) == is_loud
-
-
-def test_an_older_release_is_untested():
-    nodes = [{"id": "a", "reachable": True, "seals": []}, {"id": "b", "reachable": False, "seals": []}]
-    assert list(untested_lines(nodes)) == ["seals of a are untested: older release"]

@@ -38,7 +38,7 @@ async def encrypt_many(client: KeyClient, count: int, answers: list[int] | None 
             group.start_soon(one, number)
 
 
-def test_a_client_with_a_user_agent_logs_in_at_a_node_that_takes_none(run: Run, region_of: RegionOf) -> None:
+def test_a_client_with_a_user_agent_logs_in(run: Run, region_of: RegionOf) -> None:
     async def body() -> None:
         async with region_of(1) as region, KeyClient(region.endpoints(), user_agent="app") as client:
             await encrypt_many(client, 1)

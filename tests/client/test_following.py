@@ -126,9 +126,7 @@ def test_a_call_under_way_finds_new_nodes(run: Run, region_of: RegionOf) -> None
     run(body)
 
 
-def test_node_of_the_first_release_does_not_know_the_question(run: Run, region_of: RegionOf) -> None:
-    """It rejects the discovery request, and everything else still works."""
-
+def test_a_refused_discovery_leaves_the_known_nodes_in_use(run: Run, region_of: RegionOf) -> None:
     async def body() -> None:
         async with region_of(2) as region, KeyClient(only(region, *region.nodes)) as client:
             await until(lambda: sum(map(questions, region.nodes)) >= 2)

@@ -220,19 +220,6 @@ def test_opening_names_the_providers_error_or_the_unreachable_nodes(run, region_
     run(main)
 
 
-def test_a_node_without_the_anonymous_login_is_named_as_too_old(run, region_of, tmp_path):
-    (tmp_path / "token").write_text("e30.e30.e30\n")
-
-    async def main():
-        async with region_of(1) as region:
-            revoke(region, "anonymous")
-            provider = WebIdentity("arn:aws:iam::123456789012:role/api", tmp_path / "token")
-            with pytest.raises(errors.CredentialsUnavailable, match=r"needs release 0\.4\.0"):
-                await client_of(region, provider).open()
-
-    run(main)
-
-
 @pytest.mark.slow
 def test_a_login_with_a_token_leaves_a_silent_node(run, region_of, tmp_path):
     (tmp_path / "token").write_text("e30.e30.e30")

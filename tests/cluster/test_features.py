@@ -25,7 +25,6 @@ POLICY_LANGUAGES = ("CURRENT", "OLD")
 OTHER_VERSIONS = {
     "client/envelope/format.py": ["version"],
     "client/hsm/pkcs11/rpc.py": ["self._version"],
-    "client/trail_search.py": ["page.search_version"],
     "cluster/crypto/blob.py": ["version"],
     "cluster/crypto/import_token.py": ["version"],
     "cluster/crypto/token.py": ["version"],

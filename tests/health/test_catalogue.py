@@ -3,18 +3,22 @@
 import re
 import shlex
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
+from msgspec import structs
 
+from keycluster import NodeAddress
 from keycluster.cli.region.doctor import _is_ignored
+from keycluster.cli.region.node_reports import RegionReports, _report_of
 from keycluster.cli.tree import build_parser
+from keycluster.cluster.versions import KNOWN, OLDEST_SERVED, UPGRADE_STEP
 from keycluster.cluster.wire.admin import (
     ArchiveStatus,
     Authority,
     BackupExposure,
     DescribeRotationResponse,
     KeyStoreProtection,
-    NodeInspection,
     NodeWarning,
     PeerDial,
     RegionLink,
@@ -125,20 +129,22 @@ def test_a_region_in_which_no_node_serves_accepts_no_writes():
     assert (finding.severity, finding.problem) == ("critical", "n1 leads, but no node serves")
 
 
-def test_an_older_release_passes_no_check_that_it_cannot_answer():
-    found = results(status("n1"), status("n2"), status("n3", condition=None, warnings=("its own words",)))
-    assert {name for name, result in found.items() if result.outcome == "unknown"} == {
-        *("restart", "theft", "backups", "trail", "clocks", "certificates", "disks", "address", "key-stores")
-    }
-    assert found["upgrade"].outcome == "warning"
-    assert found["state"].findings[0].problem == "its own words"
+def test_a_node_before_the_previous_release_is_named_as_too_old_and_passes_no_check():
+    def health(version):
+        members = tuple(
+            structs.replace(member(name), version=version if name == "n3" else KNOWN.newest) for name in NAMES
+        )
+        nodes = tuple(NodeAddress(name, name, name, 7800) for name in NAMES)
+        answers = {one.node: _report_of(status(one.node, members=members), one) for one in nodes}
+        found = RegionReports(SimpleNamespace(nodes=nodes), answers, AddressTest("https://a", 6)).health
+        checked = run_checks(replace(found, rotation=rotation(), is_self_tested=True))
+        return {result.check.name: result for result in checked if result.outcome != "ok"}
 
-
-def test_release_0_5_0_passes_no_check_that_has_since_been_extended():
-    inspection = NodeInspection(trail_on_machine=False, archive_on_machine=False)
-    older = condition(inspection=inspection, peer_dials=None, log_sync_seconds=None)
-    found = results(status("n1"), status("n2"), status("n3", condition=older))
-    assert {name: one.outcome for name, one in found.items()} == dict.fromkeys(("restart", "theft", "disks"), "unknown")
+    assert not health(OLDEST_SERVED)
+    for version in (None, OLDEST_SERVED - 1):
+        found = health(version)
+        assert f"its release is too old: {UPGRADE_STEP}" in found["nodes"].findings[0].problem
+        assert {found[name].outcome for name in ("theft", "clocks", "certificates", "disks")} == {"unknown"}
 
 
 def test_only_fresh_dials_count():
@@ -198,7 +204,6 @@ CASES = [
             ({"keys_without_backup": 0, "keys_missing": 1, "missing_key_ids": ("k1",)}, "critical", "1 KMS key: k1"),
         )
     ),
-    ({"backups": backups(records_backups=False)}, "backups", "unknown", "doesn't count"),
     (
         {"backups": backups(archive=ARCHIVE, exposure=BackupExposure(keys=1, oldest=NOW - 600))},
         *("backups", "critical", "waited 10 min for the archive"),

@@ -20,6 +20,7 @@ import trio
 from keycluster.client.errors import DeadlineExceeded
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.health.catalogue import CHECKS
 from keycluster.node.audit import retention
@@ -497,8 +498,8 @@ async def test_a_script_doesnt_remove_a_running_node_whose_spool_fails(tmp_path)
 
 
 async def test_upgrade(tmp_path):
-    async with patient_region(tmp_path, adjust=lambda config: replace(config, hold_version=3)) as patient:
-        await patient.finds("upgrade", "held in version 3")
+    async with patient_region(tmp_path, adjust=lambda config: replace(config, hold_version=OLDEST_SERVED)) as patient:
+        await patient.finds("upgrade", f"held in version {OLDEST_SERVED}")
         await patient.restart("n0", hold_version=None)
         await patient.passes("upgrade")
 

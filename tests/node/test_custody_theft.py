@@ -125,7 +125,7 @@ class Theft:
         keys = joining.new_pending_keys(environment.entropy)
 
         async def send(token, **changes):
-            request = joining.new_request(config, token, keys, entropy=environment.entropy)
+            request = joining.new_request(config, token, keys, entropy=environment.entropy, answer_key=keys.wrap_public)
             async with joining._connection(token.addresses[0], environment) as (stream, server):
                 question = ask(structs.replace(request, **changes), secret=token.secret, server_certificate=server)
                 with suppress(joining.JoinFailed):

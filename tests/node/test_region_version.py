@@ -21,6 +21,7 @@ from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.node.membership import joining, version_raiser
 from keycluster.node.membership.joining import JoinFailed
+from keycluster.node.monitoring.snapshot import OLD_STATE, MetricsSnapshot
 from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
 from keycluster.node.storage.data_directory import open_stores
@@ -48,6 +49,14 @@ def noted(region: RegionInProcess, name: str) -> int:
 
 def warnings(region: RegionInProcess, name: str) -> str:
     return " ".join(region.node(name).member.consensus.status().warnings)
+
+
+def why_not_ready(region: RegionInProcess, name: str) -> str:
+    """Returns the reason that `/ready` gives."""
+    node = region.node(name)
+    parts = {"member": node.member, "server": node.request_server, "duties": node.duties}
+    clock = region.running[name].environment.clock
+    return MetricsSnapshot(node.config, release="", commit=None, clock=clock, restarts=lambda: 0, **parts).not_ready()
 
 
 async def test_version_rises_once_every_member_knows_it(tmp_path: Path) -> None:
@@ -210,6 +219,7 @@ async def test_older_data_is_served_once_a_majority_has_this_release(tmp_path: P
         await trio.sleep(10)
         assert "doesn't serve until the region has risen from version 5 to 6" in warnings(region, "n2")
         assert "majority" in warnings(region, "n2")
+        assert why_not_ready(region, "n2") == OLD_STATE
         await region.start("n1")
         await region.until(region.node("n2").member.consensus.may_serve)
         assert version_at(region, "n2") == OLDEST_SERVED

@@ -9,13 +9,11 @@ from dataclasses import replace
 
 import psutil
 import pytest
-import trio
 
 from keycluster import SyncKeyClient
-from keycluster.node.seals.monitor import SealMonitor
-from keycluster.node.seals.sealing import SealUnavailable
+from keycluster.node.seals.sealing import SEALED_NAME, SealUnavailable
+from keycluster.node.seals.slots import slots_of
 from tests.support.node.identity.seals import (
-    DISK,
     SECRETS,
     command_seal,
     key_file_seal,
@@ -95,10 +93,9 @@ def test_a_key_in_another_region_seals_a_node(tmp_path):
             client.update_alias(alias_name="alias/seal", target_key_id=client.create_key().key_metadata.arn)
             assert secrets_in(by_alias) == SECRETS
             (tmp_path / "spare.toml").write_text(key_file_seal("spare"))
+            [enrolled] = slots_of((by_alias.data / SEALED_NAME).read_bytes())
             root.run("seal", "change", "--config", "../alias/node.toml", "--add", "../spare.toml")
-            held = SealMonitor(replace(by_alias, hold_version=3), tmp_path / "alias/node.toml", DISK)
-            trio.run(held.refresh)
-            assert "not in release 0.3.0" in held.health.seals[0].reason  # So the change has kept the enrolled key.
+            assert slots_of((by_alias.data / SEALED_NAME).read_bytes())[0].encrypted_key == enrolled.encrypted_key
             client.disable_key(key_id=key)
             with pytest.raises(SealUnavailable, match="the key is disabled"):
                 secrets_in(config)

@@ -18,6 +18,7 @@ from keycluster.cluster.schema.commands import Caller, CommandBody, Outcome, dec
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import ClusterTime, NodeId, RunningTime
+from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.consensus.interface import MemberStatus
 from keycluster.node.operations.framework.invocation import Invocation, carry_out
@@ -26,6 +27,7 @@ from keycluster.node.operations.framework.slow import NotComputedYet, SliceDone
 from keycluster.node.operations.registry import HANDLERS, response_type
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.support.context_on_memory import REGION, SeededEntropy, StillConsensus
+from tests.support.identity_machine import IdentityMachine
 from tests.support.key_machine import KeyMachine
 
 NODE = NodeId("node-a")
@@ -78,7 +80,7 @@ def with_slow_work(handler: Callable[[dict], Any]) -> Any:
 
 class ApplyingContext:
     def __init__(self, machine: KeyMachine | None = None) -> None:
-        self.machine = machine or KeyMachine()
+        self.machine = machine or IdentityMachine(version=OLDEST_SERVED)
         self.keyring = Keyring(REGION, {1: bytes(range(32))}, 1)
         self.consensus = ApplyingConsensus(self.machine)
         self.context = NodeContext(

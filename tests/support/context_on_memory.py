@@ -37,6 +37,7 @@ from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import AccountId, ClusterTime, Instant, KeyId, LogIndex, NodeId, RunningTime
+from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.operations import Shape
 from keycluster.node.consensus.interface import MemberStatus, StateCache, StateCopy
 from keycluster.node.operations.framework.invocation import carry_out
@@ -193,7 +194,7 @@ class ContextOnMemory:
             consensus=self.consensus,
             cache_bytes_max=cache_bytes_max,
         )
-        self.put(Table.REGION, ONLY_ROW, RegionRecord(region=REGION, founded=NOW, generation=1))
+        self.put(Table.REGION, ONLY_ROW, RegionRecord(region=REGION, founded=NOW, generation=1, version=KNOWN.newest))
 
     def put(self, table: Table, key: bytes, record: Record | None) -> None:
         """Stores a record. If `record` is None, stores the empty row of an index."""

@@ -11,13 +11,18 @@ The modules `*scenario.py` wrote the long logs, and `short_logs.py` collected th
 
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from keycluster.cluster.raft.messages import Entry, EntryKind
-from keycluster.cluster.schema.commands import CommandMalformed, decode_outcome, decode_payload
+from keycluster.cluster.schema.commands import CommandMalformed, decode_command, decode_outcome, decode_payload
 from keycluster.cluster.schema.records import Table
+from keycluster.cluster.versions import encode
+from keycluster.node.operations.framework.invocation import Invocation
+from keycluster.node.operations.handlers.keys import lifecycle
 from tests.cluster.recorded import short_logs
 from tests.cluster.recorded.recording import RecordedRequest, Step, ask, read_log, read_requests, replay
 
@@ -59,14 +64,28 @@ def test_logs_of_a_releases_tests_come_to_the_same(path: Path) -> None:
 
 
 @pytest.mark.parametrize("recorded", REQUESTS, ids=lambda recorded: recorded.operation)
-def test_request_comes_to_the_same_hash_and_command(recorded: RecordedRequest) -> None:
+def test_request_comes_to_the_same_hash_and_command(recorded: RecordedRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """A repeat may reach a node of another release than the first copy did."""
+    monkeypatch.setattr(lifecycle, "_new_key_id", key_id_without_time)  # As in the recording. The token binds the id.
     now = ask(recorded.operation, recorded.request)
     if now.params_hash != recorded.params_hash:
         pytest.fail("The request's parameters hash otherwise: a repeat at another node is refused.", pytrace=False)
-    if now.command != recorded.command:
-        was, is_now = (shown_message(command) for command in (recorded.command, now.command))
+    expected = as_served(recorded)
+    if now.command != expected:
+        was, is_now = (shown_message(command) for command in (expected, now.command))
         pytest.fail(f"The request makes another command.\n  expected: {was}\n  found:    {is_now}", pytrace=False)
+
+
+def key_id_without_time(call: Invocation) -> str:
+    return str(UUID(bytes=call.node.entropy.random_bytes(16), version=4))
+
+
+def as_served(recorded: RecordedRequest) -> bytes | None:
+    """Returns the recorded command with the lockout flag, which version 1 dropped."""
+    if recorded.command is None or not recorded.request.get("BypassPolicyLockoutSafetyCheck"):
+        return recorded.command
+    command = decode_command(recorded.command)
+    return encode(replace(command, body=replace(command.body, bypasses_lockout_check=True)))
 
 
 def difference(then: Step, now: Step) -> str:

@@ -3,7 +3,6 @@
 from hashlib import sha256
 
 import pytest
-import trio
 
 from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import PolicyKind
@@ -22,11 +21,10 @@ from keycluster.cluster.schema.region.quotas import CountKeys
 from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.cluster.state_machine.policy_review import needs_recheck, policy_findings
 from keycluster.cluster.state_machine.row_charges import is_surveyed
+from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.operations.handlers.region.policy_warnings import policy_warnings
 from keycluster.node.operations.maintenance import Maintenance
-from keycluster.node.status.policy_precheck import PAUSE_SECONDS, PolicyPrecheck
-from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.support.applying_context import ApplyingContext
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.expensive_requests import deny, document, largest
@@ -221,32 +219,22 @@ def test_a_user_that_its_groups_new_policies_take_over_the_budget_is_named():
     assert listed(machine) == {"user/ann"}
 
 
-async def test_an_upgraded_node_names_in_version_3_what_the_region_names_in_version_4(nursery, autojump_clock):
+def test_the_review_names_what_version_3_has_stored():
     machine = IamMachine(version=3)
     for write in sharing_policies(machine, "ann", "bob"):
         machine.ok(write)
     machine.create_role("app", trust_policy=of_github())
     machine.create_key(policy=document([deny(Action=[f"kms:*?{'x' * 50}{number}*" for number in range(100)])], "*"))
-    precheck = PolicyPrecheck(lambda: machine.state, SimHelpers())
-    await nursery.start(precheck.run)
-    await trio.testing.wait_all_tasks_blocked()
-    assert "still being checked" in precheck.warnings()[-1]
-    await trio.sleep(PAUSE_SECONDS)
-    assert (len(precheck.warnings()), listed(machine)) == (4, set())
     machine.ok(RemoveUserFromGroup("staff", "bob"))
-    await trio.sleep(PAUSE_SECONDS)
-    upgrade(machine)
-    early = set(precheck.warnings())
-    assert len(listed(machine)) == 3
-    assert (set(policy_warnings(machine.state)), precheck.warnings()) == (early, ())
+    assert not listed(machine)
+    upgrade(machine, to=OLDEST_SERVED)
+    assert len(listed(machine)) == len(policy_warnings(machine.state)) == 3
 
 
-@pytest.mark.parametrize("version", [3, 4])
-async def test_policies_that_are_too_costly_to_read_are_named_and_can_be_replaced(version, nursery, autojump_clock):
-    async def warnings():
+def test_policies_that_are_too_costly_to_read_are_named_and_can_be_replaced():
+    def warnings():
         listed(region.machine)
-        await trio.sleep(2 * PAUSE_SECONDS)
-        return {*precheck.warnings(), *policy_warnings(region.machine.state)}
+        return policy_warnings(region.machine.state)
 
     # Release 0.3.0 stores such an identity policy, and keeps such a key policy from 0.2.0.
     region, of_key = PolicyRegion(version=2), document([deny(Action="cloudtrail:" + "?*" * 4_000)], ROOT)
@@ -255,15 +243,14 @@ async def test_policies_that_are_too_costly_to_read_are_named_and_can_be_replace
     ann, key = region.user("ann"), region.machine.create_key(policy=of_key).key_id
     upgrade(region.machine, to=3)
     region.change(PutUserPolicy("ann", "one", trail_patterns()))
-    upgrade(region.machine, to=version)
+    upgrade(region.machine, to=OLDEST_SERVED)
     region.hear()
-    precheck, using = PolicyPrecheck(lambda: region.machine.state, SimHelpers()), wire.DescribeKeyRequest(key_id=key)
-    await nursery.start(precheck.run)
-    assert len(await warnings()) == 2
+    using = wire.DescribeKeyRequest(key_id=key)
+    assert len(warnings()) == 2
     assert not region.may(region.root, using)
     assert region.ask(wire.GetKeyPolicyRequest(key_id=key)).policy == of_key
     region.ask(wire.PutKeyPolicyRequest(key_id=key, policy=document([], ROOT)))
     assert not region.may(ann, using)
     region.change(PutUserPolicy("ann", "one", CHEAP))
     assert region.may(ann, using)
-    assert not await warnings()
+    assert not warnings()

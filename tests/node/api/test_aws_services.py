@@ -5,9 +5,7 @@ import json
 import pytest
 import trio
 from botocore.exceptions import ClientError
-from msgspec.structs import replace
 
-from keycluster.cluster.schema.records import ONLY_ROW, Table
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, render
 from tests.support.context_on_memory import REGION, key_arn
 from tests.support.node.api.aws_clients import real_time, served
@@ -20,7 +18,6 @@ pytestmark = pytest.mark.slow
 async def test_get_resources_is_served_and_recorded_as_the_tagging_apis():
     region = Region()
     real_time(region)
-    region.put(Table.REGION, ONLY_ROW, replace(region.context.region_record, version=4))
     keys = [region.change_key(region.add_key().key_id, tags=(("team", "red"),)) for _ in range(2)]
 
     def find(url):

@@ -6,11 +6,9 @@ from typing import Any
 
 import pytest
 
-from keycluster.cluster.schema.records import ONLY_ROW, Table
-from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.frames import decode_failure
-from tests.support.context_on_memory import ACCOUNT, NOW, REGION
+from tests.support.context_on_memory import ACCOUNT
 from tests.support.node.api.aws_clients import connected
 from tests.support.node.api.region import MemoryStream, Region
 from tests.support.policy_region import allow, policy
@@ -46,7 +44,6 @@ async def by_aws(region: Region) -> AsyncIterator[Ask]:
 
 
 def key_under(region: Region, condition: dict[str, Any]) -> KeyId:
-    region.put(Table.REGION, ONLY_ROW, RegionRecord(region=REGION, founded=NOW, generation=1, version=2))
     key = region.add_key().key_id
     region.change_key(key, policy=policy(allow("kms:*", ROOT, Condition=condition)))
     return key

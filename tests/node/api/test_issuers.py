@@ -7,20 +7,18 @@ import msgspec
 import pytest
 
 from keycluster.cluster.schema.iam.issuers import load_issuer
-from keycluster.cluster.schema.records import ONLY_ROW, Table
-from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.wire import admin
 from keycluster.node.issuers.web_identity import verify_token
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext
 from keycluster.node.operations.registry import OPERATOR_HANDLERS
-from tests.support.context_on_memory import NOW, REGION
+from tests.support.context_on_memory import NOW
 from tests.support.node.api.region import Region
 from tests.support.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
 
 NAMES = ("CreateAccessKey", "RegisterIssuer", "DeregisterIssuer", "ListIssuers")
 
 
-def region_in(version: int) -> Region:
+def new_region() -> Region:
     """Returns a region with an operator's access key and the real handlers."""
 
     def handler(name: str) -> Any:
@@ -30,7 +28,6 @@ def region_in(version: int) -> Region:
         return answer
 
     region = Region(operators={name: handler(name) for name in NAMES})
-    region.put(Table.REGION, ONLY_ROW, RegionRecord(region=REGION, founded=NOW, generation=1, version=version))
     region.change_access_key(operator=True)
     return region
 
@@ -43,7 +40,7 @@ def registration(*issuers: TokenIssuer, url: str = URL, **members: Any) -> admin
 async def test_issuer_is_registered_changed_listed_and_forgotten() -> None:
     """Its tokens verify from then on, by the keys that were given last."""
     first, second = TokenIssuer("ES256", key_id="one"), TokenIssuer("EdDSA", key_id="two")
-    region = region_in(2)
+    region = new_region()
 
     def verifies(issuer: TokenIssuer) -> bool:
         token = issuer.token(issuer.claims(NOW))
@@ -69,7 +66,7 @@ async def test_issuer_is_registered_changed_listed_and_forgotten() -> None:
 
 async def test_issuers_are_listed_by_pages() -> None:
     """They are sorted by URL, without duplicates."""
-    region, urls, marker = region_in(2), [f"https://issuer-{number}.test" for number in range(5)], None
+    region, urls, marker = new_region(), [f"https://issuer-{number}.test" for number in range(5)], None
     found: list[str] = []
     async with region.native() as client:
         for url in urls:
@@ -101,19 +98,8 @@ async def test_issuers_are_listed_by_pages() -> None:
 )
 async def test_malformed_registration_is_refused(members: dict[str, Any], code: str) -> None:
     """The handler or `apply` rejects it, and nothing is stored."""
-    region = region_in(2)
+    region = new_region()
     async with region.native() as client:
         request = registration(TokenIssuer("EdDSA"), **members)
         assert (await client.fail("RegisterIssuer", request)).code == code
         assert (await client.ask_for("ListIssuers", {}, admin.ListIssuersResponse)).issuers == ()
-
-
-async def test_region_in_version_1_has_no_issuers_and_serves_operators() -> None:
-    """Its commands can't say that they came by TLS, and must not try to."""
-    region = region_in(1)
-    async with region.native() as client:
-        refused = await client.fail("RegisterIssuer", registration(TokenIssuer("EdDSA")))
-        assert refused.code == "UnsupportedOperationException"
-        request = admin.CreateAccessKeyRequest(account="123456789012")
-        made = await client.ask_for("CreateAccessKey", request, admin.CreateAccessKeyResponse)
-        assert made.secret_access_key

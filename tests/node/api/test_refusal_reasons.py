@@ -8,7 +8,6 @@ from botocore.exceptions import ClientError
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.iam.inline_policies import PutUserPolicy
-from keycluster.cluster.schema.records import ONLY_ROW, Table
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import IncorrectKeyMaterialException, KmsError
 from keycluster.node.operations.framework.refusal_reasons import WRONG_MATERIAL, reason_for
@@ -42,15 +41,9 @@ def document(kind: str, fault: dict) -> str:
     return json.dumps({"Version": "2012-10-17", "Statement": [GOOD[kind], GOOD[kind] | fault, GOOD[kind]]})
 
 
-def new_region(version: int = 3) -> Region:
-    region = Region()
-    region.put(Table.REGION, ONLY_ROW, replace(region.context.region_record, version=version))
-    return region
-
-
-async def refusals(kind: str, text: str, version: int = 3) -> list[str]:
+async def refusals(kind: str, text: str) -> list[str]:
     """The messages of all operations that take this kind of policy."""
-    region = new_region(version)
+    region = Region()
     named = {"PolicyName": "p", "PolicyDocument": text}
     requests = {
         "key": {"CreateKey": {"Policy": text}, "PutKeyPolicy": {"KeyId": region.add_key().key_id, "Policy": text}},
@@ -83,10 +76,9 @@ async def test_place_of_a_json_error_is_named(kind: str) -> None:
         assert "line 2" in message
 
 
-@pytest.mark.parametrize("version", [3, 4])
 @pytest.mark.parametrize("kind", GOOD)
-async def test_duplicate_name_is_named(kind: str, version: int) -> None:
-    for message in await refusals(kind, '{"Statement": [{"Effect": "Allow", "Effect": "Deny"}]}', version):
+async def test_duplicate_name_is_named(kind: str) -> None:
+    for message in await refusals(kind, '{"Statement": [{"Effect": "Allow", "Effect": "Deny"}]}'):
         assert message.count('The name "Effect" appears twice in one object') == 1
 
 
@@ -99,15 +91,14 @@ def test_stored_refusal_names_a_duplicate_only_from_version_4(version: int, caus
     assert refusal.value.message == f"Syntax errors in policy.{cause}"
 
 
-@pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("kind", ["key", "trust"])
-async def test_principal_that_does_not_exist_is_named(kind: str, version: int) -> None:
-    for message in await refusals(kind, document(kind, {"Principal": {"AWS": [ACCOUNT, NOBODY]}}), version):
+async def test_principal_that_does_not_exist_is_named(kind: str) -> None:
+    for message in await refusals(kind, document(kind, {"Principal": {"AWS": [ACCOUNT, NOBODY]}})):
         assert f"{NOBODY} does not exist" in message
 
 
 async def test_aws_api_keeps_the_texts_of_aws() -> None:
-    region = new_region()
+    region = Region()
     real_time(region)
 
     def messages(url: str) -> list[str]:

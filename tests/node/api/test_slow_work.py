@@ -1,12 +1,10 @@
 """Slow work: accounts share the threads, and no result leaves that the state no longer allows."""
 
-import msgspec
 import pytest
 import trio
 import trio.testing
 
 from keycluster.cluster.schema.keys.records import KeyState
-from keycluster.cluster.schema.records import ONLY_ROW, Table
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.slow_work import LINE_MAX, REST_SECONDS_MAX, THREADS_MAX, SlowWorkPool
@@ -58,7 +56,6 @@ async def test_a_full_line_throttles_until_its_callers_have_gone(autojump_clock,
 
 
 async def signing_key(region: Region) -> str:
-    region.put(Table.REGION, ONLY_ROW, msgspec.structs.replace(region.context.region_record, version=2))
     made = await region.perform("CreateKey", wire.CreateKeyRequest(key_spec="ECC_NIST_P384", key_usage="SIGN_VERIFY"))
     return made.response.key_metadata.key_id
 

@@ -9,10 +9,9 @@ import trio
 from botocore import UNSIGNED
 from botocore.config import Config
 from botocore.exceptions import ClientError
-from msgspec.structs import replace
 
 from keycluster.cluster.schema.iam.identities import IdentityRecord, RoleRecord, UserRecord, role_row, user_row
-from keycluster.cluster.schema.records import ONLY_ROW, Table
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire import iam, sts
 from keycluster.cluster.wire.frames import Welcome
@@ -59,7 +58,6 @@ def region_of_a_session() -> Region:
 
 
 def act_for(region: Region, name: str, *, identity: str, **fields: Any) -> None:
-    region.put(Table.REGION, ONLY_ROW, replace(region.context.region_record, version=2))
     region.put(Table.IDENTITIES, identity.encode(), IdentityRecord(ACCOUNT, name))
     region.change_access_key(identity=identity, **fields)
 
@@ -121,7 +119,6 @@ async def test_sessions_go_with_their_role() -> None:
 async def test_an_account_makes_a_user_and_a_role() -> None:
     """The secrets that the native API returns work for a login."""
     region = Region()
-    region.put(Table.REGION, ONLY_ROW, replace(region.context.region_record, version=2))
     policy = {"UserName": "alice", "PolicyName": "roles", "PolicyDocument": MAY_TAKE_ROLES}
     async with region.native() as root:
         made = await root.ask_for("iam:CreateUser", {"UserName": "alice"}, iam.CreateUserResponse)
@@ -157,7 +154,6 @@ async def test_an_account_makes_a_user_and_a_role() -> None:
 async def test_pod_takes_its_role() -> None:
     """boto3 needs nothing but a token from the pod's Kubernetes cluster."""
     region, issuer = Region(), TokenIssuer()
-    region.put(Table.REGION, ONLY_ROW, replace(region.context.region_record, version=2))
     region.put(Table.ISSUERS, URL.encode(), issuer.record)
     async with region.native() as root:
         pod = {"RoleName": "pod", "AssumeRolePolicyDocument": web_trust_policy()}

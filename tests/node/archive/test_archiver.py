@@ -16,14 +16,13 @@ from keycluster.cluster.schema.keys.lifecycle import DisableKey
 from keycluster.cluster.schema.keys.records import KeyState, load_key
 from keycluster.cluster.schema.operations import DECLARATIONS
 from keycluster.cluster.schema.region.rotation import load_generations
-from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.errors import ConflictException, KMSInternalException
 from keycluster.node.archive import segment_writer, snapshot_writer
 from keycluster.node.archive.plan import Until
 from keycluster.node.archive.rehearsal import rehearse
 from keycluster.node.backup import format as backup_format
 from keycluster.node.backup import producer
-from keycluster.node.membership.release import THIS_RELEASE, Release
+from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.node.storage.data_directory import ARCHIVE_NAME
 from keycluster.simulations.disk import MountedDisk
 from keycluster.simulations.region.environment.objects import ARCHIVE, Outage, SimObjectStore
@@ -349,16 +348,12 @@ def test_the_archive_ends_only_on_request():
     play(body, shape=ALONE)
 
 
-def test_the_archive_begins_with_the_upgrade_and_the_recovery_key():
+def test_the_archive_begins_with_the_recovery_key():
     async def body(scene):
-        assert "region version 4" in (await scene.warnings(scene.region.leader()))[0]
-        for node in scene.region.up():
-            node.release = THIS_RELEASE
-            await scene.restart(node)
         await soon(lambda: scene.archive)
         assert "needs a recovery key" in (await scene.warnings(scene.region.leader()))[0]
         assert scene.store.objects == {}
         await scene.keys.replace()
         await assert_no_gap(scene)
 
-    play(body, has_recovery_key=False, release=Release(Versions(1, 3), THIS_RELEASE.apply_entry))
+    play(body, has_recovery_key=False)

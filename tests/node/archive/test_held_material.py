@@ -1,6 +1,5 @@
 """Key material is used only once it is archived, and an outage stops nothing else. Simulated machines."""
 
-from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 
@@ -8,14 +7,17 @@ import pytest
 import trio
 
 from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.archive import ConfigureArchive, load_archive
-from keycluster.cluster.versions import KNOWN, Versions
+from keycluster.cluster.versions import KNOWN, OLDEST_SERVED
 from keycluster.node.archive import archiver
 from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.simulations.region.environment.objects import Outage
 from keycluster.simulations.region.region import RegionShape
+from keycluster.simulations.region.releases import older_release
+from tests.support.identity_machine import IdentityMachine
 from tests.support.node.archive_scene import assert_refused, play, soon
 
 pytestmark = pytest.mark.slow
@@ -145,7 +147,7 @@ def test_an_upgrade_during_an_outage_withholds_only_later_keys(monkeypatch):
     play(body, shape=ALONE)
 
 
-@pytest.mark.parametrize("release", [THIS_RELEASE, replace(THIS_RELEASE, versions=Versions(1, 4))], ids=["new", "old"])
+@pytest.mark.parametrize("release", [THIS_RELEASE, older_release(None)], ids=["new", "old"])
 def test_neither_an_upgrade_nor_a_hidden_row_ends_the_wait(release):
     async def body(scene):
         [node] = scene.region.up()
@@ -160,3 +162,12 @@ def test_neither_an_upgrade_nor_a_hidden_row_ends_the_wait(release):
             load_archive(damaged)
 
     play(body, shape=ALONE, release=release)
+
+
+def test_the_rise_from_version_4_notes_an_existing_archive():
+    """Only that note makes a node look for the archive's row, and withhold new keys."""
+    machine = IdentityMachine(version=4)
+    machine.ok(ConfigureArchive(0, "s3://archive", True, 30, "0" * 16, False), caller=machine.region_speaks)
+    assert not machine.region.has_archive
+    machine.apply_payload(encode_version(OLDEST_SERVED), EntryKind.VERSION)
+    assert machine.region.has_archive

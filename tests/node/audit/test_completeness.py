@@ -21,8 +21,8 @@ from tests.support.key_machine import new_member
 
 
 class TwoNodes(IdentityMachine):
-    def __init__(self, **how):
-        super().__init__(**how)
+    def __init__(self):
+        super().__init__()
         admit(self, new_member(B, "az-2"))
         self.membership(Membership(voters=(A,), learners=(B,)))
 
@@ -89,10 +89,6 @@ def test_a_restore_is_reported_to_searches_that_reach_back_to_it():
     now = region.later(100, A, B)
     store(region.state, Table.REGION, ONLY_ROW, replace(region.region, backup_time=1))
     assert ("restored" in region.search()[1], region.search(start_time=now)[1]) == (True, "")
-
-
-def test_nothing_is_claimed_before_the_upgrade():
-    assert TwoNodes(version=4).search() == (None, "")
 
 
 def test_a_report_waits_for_every_segment_and_every_unrecorded_write():

@@ -7,7 +7,6 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster import features
 from keycluster.cluster.schema.keys.records import KeyConfig, MultiRegion, key_row
 from keycluster.cluster.schema.records import Table, store
 from keycluster.cluster.types import SECOND
@@ -33,8 +32,8 @@ DAY_S = 86_400
 class Leader(SignedRegion):
     """It starts on 15 January 2027, with one key."""
 
-    def __init__(self, **fields):
-        super().__init__(**fields)
+    def __init__(self):
+        super().__init__()
         self.spool, self.room, self.key = KeptAtOnce(), SpoolCapacity(1_000), self.create_key()
         trail = AuditRecorder(self.spool, cluster_time=self.consensus.cluster_time)
         self.recorder = InventoryRecorder(node=NODE, consensus=self.consensus, trail=trail, room=self.room)
@@ -52,12 +51,6 @@ async def test_it_is_daily_but_neither_at_a_start_nor_while_time_stands_still(nu
         leader.machine.pass_time(passed)
         await trio.sleep(waited + 2 * LOOK_EVERY_S)
         assert len(leader.parts()) == taken
-
-
-async def test_a_region_that_can_still_be_rolled_back_takes_none():
-    leader = Leader(version=features.KEY_INVENTORIES.since - 1)
-    await leader.recorder.look()
-    assert (leader.spool.records, leader.consensus.proposed) == ([], [])
 
 
 async def test_many_keys_take_several_parts_and_an_account_without_keys_one():

@@ -39,8 +39,3 @@ def test_a_caller_that_the_state_has_forgotten_is_marked():
     machine.pass_time(2 * 86_400)
     machine.clean_up()
     assert "Unknown" in shown(machine, session, ACCOUNT)
-
-
-def test_nothing_is_recorded_before_the_upgrade():
-    machine = SessionMachine(version=4)
-    assert shown(machine, machine.assume("a", machine.alice), ACCOUNT) == []

@@ -5,12 +5,10 @@ from typing import Any
 import pytest
 import trio
 
-from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import Caller, Outcome
 from keycluster.cluster.schema.iam.roles import DeleteRole
 from keycluster.cluster.schema.keys.last_use import KeyUseRecord, NoteKeyUses, load_key_use
 from keycluster.cluster.types import KeyId
-from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import iam
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import AccessDeniedException, DisabledException, ThrottlingException
@@ -23,6 +21,7 @@ from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.audit.use_reports import KeyUseReporter
 from tests.support.applying_context import ApplyingContext
+from tests.support.identity_machine import IdentityMachine
 from tests.support.node.api.region import KeptAtOnce
 from tests.support.policy_region import PolicyRegion
 
@@ -65,10 +64,8 @@ class Node:
 
 
 class Region(ApplyingContext):
-    def __init__(self, *, version: int = KNOWN.newest) -> None:
-        super().__init__()
-        if version > 1:
-            self.machine.apply_payload(encode_version(version), EntryKind.VERSION)
+    def __init__(self) -> None:
+        super().__init__(IdentityMachine())
 
     def use_of(self, key: str) -> KeyUseRecord | None:
         return load_key_use(self.machine.state, KeyId(key))
@@ -227,11 +224,12 @@ async def test_event_is_not_named_before_its_record_is_kept() -> None:
 
 
 async def test_region_that_does_not_take_reports_costs_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The region is in version 1. The trail still has every use."""
+    """The trail still has every use."""
     monkeypatch.setattr(use_reports, "HELD_MAX", 3)
-    region = Region(version=1)
+    region = Region()
     node = Node(region, "a")
     node.encrypts(*(region.create_key() for _ in range(5)))
+    monkeypatch.setattr(region.consensus, "cluster_time", lambda: None)
     await node.reports.look()
     assert region.reported() == []
     assert len(node.uses.noted) == 3
@@ -251,9 +249,8 @@ async def test_reports_come_sixty_times_a_period(autojump_clock: Any) -> None:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(("version", "reports"), [(3, []), (4, [1])])
-async def test_a_roles_last_use_is_stored_until_the_role_is_deleted(version, reports) -> None:
-    region = PolicyRegion(version=version)
+async def test_a_roles_last_use_is_stored_until_the_role_is_deleted() -> None:
+    region = PolicyRegion()
     session, node = region.session("app"), Node(region, "n0")
 
     def last_used():
@@ -263,7 +260,7 @@ async def test_a_roles_last_use_is_stored_until_the_role_is_deleted(version, rep
     denied = CallResult(1, "ListKeys", session, None, AccessDeniedException())
     node.trail.note(denied, session, RequestOrigin(), REQUEST_ID)
     await node.reports.look()
-    assert Region.reported(region) == reports
-    assert (last_used().region == region.context.region) is bool(reports)
+    assert Region.reported(region) == [1]
+    assert last_used().region == region.context.region
     region.change(DeleteRole("app"))
     assert load_key_use(region.machine.state, session.identity) is None

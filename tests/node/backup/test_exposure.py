@@ -22,6 +22,7 @@ from keycluster.cluster.schema.region.archive import ArchiveChain, ArchivedSnaps
 from keycluster.cluster.schema.region.backups import LastBackupRecord, RecoveryKeyRecord
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import SECOND
+from keycluster.cluster.versions import KNOWN
 from keycluster.node.backup import exposure
 from keycluster.node.backup.exposure import ExposureTracker
 from tests.support.context_on_memory import MemoryState
@@ -32,10 +33,11 @@ ACCOUNT = "123456789012"
 class Region:
     """Applies one write a second, so that an entry's index is also its time."""
 
-    def __init__(self, version=4):
+    def __init__(self, version=KNOWN.newest):
+        """`version` is the one in which the backups are recorded. Version 3 left records without an index."""
         self.state, self.keys, self.version = MemoryState(), {}, version
         self.tracker = ExposureTracker(self.state)
-        store(self.state, Table.REGION, ONLY_ROW, RegionRecord("here", 0, 1, version=version))
+        store(self.state, Table.REGION, ONLY_ROW, RegionRecord("here", 0, 1, version=KNOWN.newest))
         self.set_recovery_key(b"first")
 
     @property
@@ -100,7 +102,7 @@ class Region:
         return sum(table == Table.KEYS for table, _ in self.state.reads)
 
 
-@pytest.mark.parametrize("version", [3, 4])
+@pytest.mark.parametrize("version", [3, KNOWN.newest])
 @pytest.mark.parametrize("seed", range(10))
 async def test_random_writes_are_counted_within_the_bounds(seed, version, monkeypatch, nursery, autojump_clock):
     for name, value in {"PAGE_KEYS": 3, "TRACKED_MAX": 6, "WRITTEN_MAX": 12}.items():
@@ -172,17 +174,13 @@ async def test_a_key_that_is_archived_in_time_is_never_read(nursery, autojump_cl
     assert region.reported() == (1, 1, region.index)
 
 
-def test_below_version_3_the_count_is_unknown():
-    assert Region(2).reported() == (None, None, None)
-
-
 def test_a_key_in_hsms_counts_without_its_material():
     region = Region()
     region.create(region.material(token=b""), custom_key_store_id="cks-1")
     assert region.reported()[:2] == (1, 0)
 
 
-@pytest.mark.parametrize("version", [3, 4])
+@pytest.mark.parametrize("version", [3, KNOWN.newest])
 def test_a_replica_s_material_counts_from_its_arrival(version):
     region = Region(version)
     shared = MultiRegion("here", b"", KeyConfig("there", ("here", "there")))

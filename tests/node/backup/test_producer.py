@@ -16,6 +16,7 @@ from keycluster.cluster.schema.records import ONLY_ROW, Table, encode_record
 from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import ClusterTime, NodeId, Term
+from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import (
     ConflictException,
     KMSInternalException,
@@ -64,7 +65,7 @@ def consensus() -> CopyingConsensus:
     command = seal_recovery_key(key, GENERATIONS, replaces=b"", keyring=KEYRING, entropy=RealEntropy())
     record = RecoveryKeyRecord(command.public_key, command.authentication_sealed, ClusterTime(1), command.wraps)
     state.put(Table.RECOVERY_KEY, ONLY_ROW, encode_record(record))
-    state.put(Table.REGION, ONLY_ROW, encode_record(RegionRecord(REGION, NOW, 1, version=2)))
+    state.put(Table.REGION, ONLY_ROW, encode_record(RegionRecord(REGION, NOW, 1, version=KNOWN.newest)))
     return CopyingConsensus(state)
 
 

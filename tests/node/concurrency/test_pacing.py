@@ -45,7 +45,6 @@ async def test_slow_node_paces_another_regions_scan(monkeypatch, autojump_clock,
         autojump_clock.jump(0.25)
         return messages.Differences(())
 
-    monkeypatch.setattr(receiver, "region_version", lambda _: 4)
     monkeypatch.setattr(receiver, "differences", slow_page)
     monkeypatch.setattr(messages, "key_list", slow_page)
     responder = receiver.KeyReceiver(node="n1", consensus=SimpleNamespace(view=None), keyring=None, entropy=None)

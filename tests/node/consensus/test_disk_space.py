@@ -37,14 +37,13 @@ class FillingDisk:
 class Voter:
     """One node of three voters and a learner."""
 
-    def __init__(self, *, version: int = 2) -> None:
+    def __init__(self) -> None:
         self.disk = FillingDisk()
         self.sent: list[tuple[NodeId, RoomLeft]] = []
         self.room = DiskSpaceMonitor(
             node=N1,
             work=StoreExecutor(cast(Disk, self.disk), Path()),
             membership=lambda: Membership(voters=(N1, N2, N3), learners=(LEARNER,)),
-            region_version=lambda: version,
             connected=lambda: [N2, LEARNER],
             send=lambda peer, left: self.sent.append((peer, left)),
         )
@@ -74,14 +73,6 @@ def test_the_warning_names_the_full_disks() -> None:
     assert "n2, n3" in warning
 
 
-def test_an_older_region_knows_no_floor() -> None:
-    """Its nodes don't tell each other, and couldn't read the refusal."""
-    voter = Voter(version=1)
-    voter.room.be_told(N2, FULL)
-    voter.room.be_told(N3, FULL)
-    assert voter.room.may_grow()
-
-
 async def test_members_are_told_regularly(nursery: trio.Nursery, autojump_clock: trio.testing.MockClock) -> None:
     """All members get reports, so that a new leader knows immediately."""
     voter = Voter()
@@ -91,10 +82,6 @@ async def test_members_are_told_regularly(nursery: trio.Nursery, autojump_clock:
     voter.disk.bytes_free = 5
     await trio.sleep(MEASURE_EVERY_S * 1.5)
     assert voter.sent[2:] == [(N2, RoomLeft(5)), (LEARNER, RoomLeft(5))]
-    older = Voter(version=1)
-    await nursery.start(older.room.run)
-    await trio.testing.wait_all_tasks_blocked()
-    assert older.sent == []
 
 
 async def test_a_disk_without_inodes_is_nearly_full() -> None:

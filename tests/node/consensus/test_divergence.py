@@ -1,15 +1,11 @@
 """Which member stops if states differ (`cluster/consensus/divergence.py`), with whole nodes in a simulated region."""
 
-from dataclasses import replace
-
 import pytest
 import trio
 
 from keycluster.cluster.consensus.divergence import MAJORITY_WAIT_NS
 from keycluster.cluster.raft.messages import EntryKind
 from keycluster.cluster.types import SECOND
-from keycluster.cluster.versions import FIRST, Versions
-from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.simulations.region.node import NodeState
 from keycluster.simulations.region.region import RegionShape
 from tests.support.node.archive_scene import play, soon
@@ -126,12 +122,3 @@ def test_a_damaged_sole_voter_does_not_stop_its_learner():
         assert region.up() == [learner]
 
     assert len(run(body, shape=RegionShape(voters=1, learners=1))) == 1
-
-
-def test_before_version_5_a_follower_asks_nobody():
-    async def body(region, _leader, follower, _other):
-        await diverge(region, follower)
-        await soon(lambda: follower.running is None, 1)
-
-    [ending] = run(body, release=replace(THIS_RELEASE, versions=Versions(FIRST, 4)))
-    assert "is not the leader's;" in ending

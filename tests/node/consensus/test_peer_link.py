@@ -19,7 +19,7 @@ from keycluster.node.consensus.peer_link import (
     LeaseTiming,
     PeerProtocolError,
     Rejection,
-    agree,
+    check_versions,
     decode_messages,
     decode_opening,
     encode_opening,
@@ -77,30 +77,24 @@ def test_opening_round_trip() -> None:
         assert decode_opening(body_of(encode_opening(opening)), region="us-east-1") == opening
 
 
-@pytest.mark.parametrize(
-    "hello",
-    [
-        Hello(Versions(KNOWN.newest + 1, KNOWN.newest + 1), "us-east-1", NodeId("n1"), None, TIMING),
-        Hello(KNOWN, "eu-west-1", NodeId("n1"), None, TIMING),
-    ],
-)
-def test_opening_of_another_version_or_region_is_refused(hello: Hello) -> None:
-    """Nodes of two regions, or of two protocols, don't talk by accident."""
+def test_opening_of_another_region_is_refused() -> None:
+    """Nodes of two regions don't talk by accident."""
+    hello = Hello(KNOWN, "eu-west-1", NodeId("n1"), None, TIMING)
     with pytest.raises(PeerProtocolError):
         decode_opening(body_of(encode_opening(hello)), region="us-east-1")
 
 
 @given(st.tuples(*[st.integers(1, 4)] * 4))
-def test_both_ends_agree_on_the_newest_version_that_both_speak(drawn: tuple[int, int, int, int]) -> None:
-    """It doesn't matter which end dials. Ends with no common version disconnect."""
+def test_both_ends_need_a_version_in_common(drawn: tuple[int, int, int, int]) -> None:
+    """It doesn't matter which end dials."""
     ours, theirs = Versions(*drawn[:2]), Versions(*drawn[2:])
     common = set(range(drawn[0], drawn[1] + 1)) & set(range(drawn[2], drawn[3] + 1))
     for one, other in ((ours, theirs), (theirs, ours)):
         if common:
-            assert agree(one, other) == max(common)
+            check_versions(one, other)
         else:
-            with pytest.raises(PeerProtocolError):
-                agree(one, other)
+            with pytest.raises(PeerProtocolError, match="only from the previous release"):
+                check_versions(one, other)
 
 
 def test_a_newer_hello_may_have_more_members() -> None:

@@ -20,7 +20,7 @@ from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.leases.messages import AppliedReport
 from keycluster.cluster.raft.messages import AppendEntries, Entry, EntryKind, TimeoutNow
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.cluster.versions import FIRST, KNOWN, Versions
+from keycluster.cluster.versions import FIRST, KNOWN, OLDEST_SERVED, Versions
 from keycluster.node.consensus import peers as module
 from keycluster.node.consensus.peer_link import (
     LENGTH_BYTES,
@@ -67,7 +67,7 @@ class Member:
         self.lost: list[NodeId] = []
         self.told: list[tuple[Term, LogIndex] | None] = []
         self.refuses: Exception | None = None
-        self.version = FIRST
+        self.version = OLDEST_SERVED
         self.moved = trio.Event()
         self.peers = Peers(
             node=self.name,
@@ -530,7 +530,7 @@ async def running_instead(
         nursery.cancel_scope.cancel()
 
 
-OLDER = Versions(FIRST, FIRST)
+OLDER = Versions(FIRST, OLDEST_SERVED)
 
 
 async def test_release_that_is_too_old_is_told_so(parties: Parties) -> None:

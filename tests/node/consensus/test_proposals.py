@@ -52,6 +52,7 @@ class ScriptedReplica(Replica):
     core = ScriptedCore()
     settled_index = LogIndex(0)
     serve_until: Instant | None = None
+    has_old_state = False
 
     def __init__(self) -> None:
         self.core = ScriptedCore()

@@ -24,7 +24,6 @@ from keycluster.cluster.state_machine import voiding
 from keycluster.cluster.state_machine.voiding import VOID
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.types import SECOND
-from keycluster.cluster.versions import Versions
 from keycluster.node import member as member_module
 from keycluster.node.consensus import command_cost
 from keycluster.node.consensus.void_backoff import SUSPECT_S
@@ -385,17 +384,14 @@ def test_crashes_during_votes_leave_equal_states(seed):
     play(body, seed=str(seed))
 
 
-@pytest.mark.parametrize(
-    ("error", "version"),
-    [(StoreDamaged(Path("state.db"), "a test"), 4), (MemoryError(), 4), (IndexError(), 3)],
-)
-def test_machine_failures_and_regions_of_version_3_void_nothing(error, version):
+@pytest.mark.parametrize("error", [StoreDamaged(Path("state.db"), "a test"), MemoryError()])
+def test_machine_failures_void_nothing(error):
     async def body(scene):
         scene.error = error
         await scene.write_in_vain(scene.leader)
         assert type(error).__name__ in scene.exits[scene.leader]
 
-    play(body, release=replace(THIS_RELEASE, versions=Versions(1, version)))
+    play(body)
 
 
 def test_a_bug_that_raises_an_os_error_is_void():

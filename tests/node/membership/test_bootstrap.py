@@ -13,7 +13,7 @@ from keycluster.cli.common.bootstrap import init_region
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import open_secret
 from keycluster.cluster.environment import Environment
-from keycluster.cluster.raft.messages import EntryKind, decode_membership_entry
+from keycluster.cluster.raft.messages import EntryKind, decode_membership_entry, encode_version
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.region.members import MemberRole, MemberState, load_member
 from keycluster.cluster.schema.region.records import load_region
@@ -21,7 +21,7 @@ from keycluster.cluster.schema.region.rotation import load_authority, load_wrap
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.types import AccountId, NodeId
-from keycluster.cluster.versions import KNOWN
+from keycluster.cluster.versions import KNOWN, OLDEST_SERVED
 from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey
 from keycluster.node.identity.pki import public_key_of, public_key_of_private
 from keycluster.node.membership.bootstrap import found_region
@@ -51,10 +51,11 @@ def files_below(folder: Path) -> list[Path]:
 
 
 def test_first_entries_found_the_region(region: RegionOnDisk) -> None:
-    """The log begins with the founding and the membership of one voter, and applying both succeeds."""
-    founding, membership = region.first_entries
+    """The log begins with the founding, the membership of one voter and the version, and all three apply."""
+    founding, membership, version = region.first_entries
     assert (founding.index, founding.term, founding.kind) == (1, 1, EntryKind.COMMAND)
     assert (membership.index, membership.term, membership.kind) == (2, 1, EntryKind.MEMBERSHIP)
+    assert (version.kind, version.payload) == (EntryKind.VERSION, encode_version(KNOWN.newest))
     assert decode_membership_entry(membership.payload).membership.voters == ("n1",)
     assert all(outcome.error_code is None for outcome in region.outcomes)
     assert region.view.membership.voters == ("n1",)
@@ -122,7 +123,9 @@ def test_everything_is_private(region: RegionOnDisk, tmp_path: Path) -> None:
         assert stat.S_IMODE(path.stat().st_mode) == expected, path
 
 
-@pytest.mark.parametrize(("held", "version"), [(None, KNOWN.newest), (3, 3)])
+@pytest.mark.parametrize(
+    ("held", "version"), [(None, KNOWN.newest), (OLDEST_SERVED, OLDEST_SERVED), (3, OLDEST_SERVED)]
+)
 @pytest.mark.parametrize("by_command", [False, True])
 def test_a_region_is_in_its_version_before_it_first_serves(tmp_path, environment, held, version, by_command) -> None:
     config = replace(node_config(tmp_path, "n1"), hold_version=held)

@@ -32,7 +32,6 @@ from keycluster.node.membership.join_messages import Admission, ask, read_answer
 from keycluster.node.membership.join_token import JoinToken
 from keycluster.node.membership.joining import (
     JoinFailed,
-    PendingKeys,
     check_admission,
     join_region,
     new_pending_keys,
@@ -64,7 +63,9 @@ class Asker:
         self.region = region
         self.token = token
         self.keys = new_pending_keys(region.environment.entropy)
-        self.request = new_request(config, token, self.keys, entropy=region.environment.entropy)
+        entropy = region.environment.entropy
+        self.answer_keys = entropy.new_wrap_key_pair(hybrid=True)
+        self.request = new_request(config, token, self.keys, entropy=entropy, answer_key=self.answer_keys.public)
         self.server = region.secrets.native_certificate
         self.question = ask(self.request, secret=token.secret, server_certificate=self.server)
 
@@ -269,7 +270,7 @@ def test_proven_question_is_told_what_is_wrong(region: RegionOnDisk, tmp_path: P
         ({"node": NodeId("é" * 40)}, ValidationException, "new node's name"),
         ({"node": NodeId("n1")}, ConflictException, "never given again"),
         ({"peer_public_key": b"none"}, ValidationException, "public key doesn't parse"),
-        ({"wrap_public_key": bytes(32)}, ValidationException, "wrap key"),
+        ({"answer_key": b""}, ValidationException, "wrap key"),
         ({"peer_address": "nowhere"}, ValidationException, "is not an address"),
         ({"native_address": "192.0.2.1:0"}, ValidationException, "has no port"),
     ):
@@ -308,7 +309,7 @@ def test_a_repeated_join_needs_the_members_private_key(region, tmp_path, is_toke
     member = Asker(region, joiner(tmp_path), region.issue_token())
     member.admit()
     thief = Asker(region, joiner(tmp_path), region.issue_token() if is_token_fresh else member.token)
-    own = thief.keys.wrap_public if field == "answer_key" else thief.request.native_public_key
+    own = thief.answer_keys.public if field == "answer_key" else thief.request.native_public_key
     request = msgspec.structs.replace(member.request, token_id=thief.token.token_id, **{field: own})
     signatures = {
         "copied": request.signature,
@@ -473,14 +474,14 @@ def test_answer_is_checked_whole(region: RegionOnDisk, tmp_path: Path) -> None:
 
     def check(
         admission: Admission, *, token: JoinToken = asker.token, server: bytes = asker.server,
-        keys: PendingKeys = asker.keys
+        answer_keys: WrapKeyPair = asker.answer_keys
     ) -> None:  # fmt: skip
         check_admission(
             admission,
             request=asker.request,
             token=token,
-            keys=keys,
-            answer_keys=WrapKeyPair(private=keys.wrap_private, public=keys.wrap_public),
+            keys=asker.keys,
+            answer_keys=answer_keys,
             server=server,
             environment=region.environment,
         )
@@ -498,7 +499,8 @@ def test_answer_is_checked_whole(region: RegionOnDisk, tmp_path: Path) -> None:
          "keys that aren't this node's"),
         (partial(check, swapped(good, wraps=())), SealError, "no domain key"),
         (partial(check, swapped(good, wraps=((2, good.wraps[0][1]),))), SealError, "not for this node"),
-        (partial(check, good, keys=new_pending_keys(region.environment.entropy)), SealError, "not for this node"),
+        (partial(check, good, answer_keys=region.environment.entropy.new_wrap_key_pair(hybrid=True)), SealError,
+         "not for this node"),
     ):  # fmt: skip
         with pytest.raises(error, match=text):
             attempt()

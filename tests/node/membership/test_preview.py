@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cluster import features
 from keycluster.cluster.environment import bucket_variables
 from keycluster.node.membership.admission import TOKEN_REFUSED
 from keycluster.node.membership.joining import JoinFailed, join_region, preview_region
@@ -16,7 +15,7 @@ from tests.support.node.region_on_disk import HOUR, RegionOnDisk, node_config
 
 @pytest.fixture
 def region(tmp_path: Path) -> Iterator[RegionOnDisk]:
-    region = RegionOnDisk(tmp_path, version=features.JOIN_PREVIEW.since)
+    region = RegionOnDisk(tmp_path)
     yield region
     region.close()
 
@@ -44,15 +43,6 @@ async def test_a_preview_needs_a_valid_token_and_its_region(region: RegionOnDisk
         region.late_by = 2 * HOUR
         with pytest.raises(JoinFailed, match=TOKEN_REFUSED):
             await preview_region(token, node="n2", environment=region.environment)
-
-
-async def test_a_region_in_an_earlier_version_has_no_preview(tmp_path: Path) -> None:
-    region = RegionOnDisk(tmp_path, version=features.JOIN_PREVIEW.since - 1)
-    async with region.native_port() as address:
-        assert (
-            await preview_region(region.issue_token(address=address), node="n", environment=region.environment) is None
-        )
-    region.close()
 
 
 def test_a_member_supplies_neither_seals_nor_secrets() -> None:

@@ -46,11 +46,11 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def backup(old: Path) -> OpenedBackup:
-    """A backup of a region that was founded with a recovery key and has never run."""
+    """A backup of a region in version 2 that was founded with a recovery key and has never run."""
     folder = old
     config, handed_out = node_config(folder, "n1"), []
     recovery = NewRecoveryKey(KEY.for_nodes, lambda: handed_out.append(holds_node(config.data, ENVIRONMENT.disk)))
-    found_region(config, account=ACCOUNT, access_key=None, environment=ENVIRONMENT, recovery=recovery, version=1)
+    found_region(config, account=ACCOUNT, access_key=None, environment=ENVIRONMENT, recovery=recovery, version=2)
     assert handed_out == [False]  # Shares are out before the region counts as founded.
     secrets = secrets_on_disk(config, ENVIRONMENT)
     stores = open_stores(config, secrets, environment=ENVIRONMENT)

@@ -15,7 +15,6 @@ CASES = [
     ({"recovery_key": 1, "backup_verified": 0}, "KeyclusterNoBackup"),
     ({"recovery_key": 1, "backup_verified": 1, "backup_age_seconds": 37 * HOUR_S}, "KeyclusterBackupOld"),
     ({"recovery_key": 1, "backup_verified": 1, "backup_age_seconds": 25 * HOUR_S}, None),
-    ({"recovery_key": 1}, None),  # The region is being upgraded.
     ({"unprotected_age_seconds": 25 * HOUR_S}, None),
     ({"unprotected_age_seconds": 37 * HOUR_S}, "KeyclusterKeysUnprotected"),
     ({"archive_restorable": 1, "unprotected_age_seconds": 300}, "KeyclusterKeysUnprotected"),

@@ -231,3 +231,14 @@ async def test_each_linked_region_has_its_own_rate_limit(material_ids, cost):
     assert end - proposed[0] == pytest.approx(39 * KEYS_MAX * cost / receiver.WRITES_A_SECOND - receiver.BURST_S)
     await send("elsewhere", 1)
     assert proposed[-1] == end
+
+
+async def test_a_report_from_a_region_of_version_3_is_refused_with_the_upgrade_step():
+    regions = with_replicas(B, versions=(3, 3, 3))
+    regions.upgrade(A)
+    message = regions.request(B, A).message
+    assert message.report.roster is None
+    keys = receiver.KeyReceiver(node="n", consensus=None, keyring=None, entropy=None)  # Nothing may be proposed.
+    [error] = await keys.merge(SimpleNamespace(region=B, own_region=A, check_account=id), [message], [0])
+    assert isinstance(error, errors.ValidationException)
+    assert f"Region {B} is in a version that can't replicate keys with {A}: upgrade all its nodes" in error.message

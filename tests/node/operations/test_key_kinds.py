@@ -19,7 +19,6 @@ from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.crypto.key_pairs import PrivateKey
 from keycluster.cluster.key_specs import KEY_SPECS, LACKING
 from keycluster.cluster.wire import errors
-from tests.support.applying_context import ApplyingContext
 from tests.support.key_material import material_of
 from tests.support.kinds_region import KindsRegion
 from tests.support.policy_region import allow, deny, policy
@@ -89,11 +88,6 @@ def test_ml_dsa_data_key_pair_signs_and_its_private_key_is_a_seed(spec: str) -> 
     assert private == pair.private_key_plaintext
     assert len(private) == 54  # PKCS #8 around 32 bytes, as at AWS.
     load_der_public_key(pair.public_key).verify(load_der_private_key(private, None).sign(b"x"), b"x")
-
-
-def test_a_region_with_nodes_of_the_first_release_makes_no_key_pair() -> None:
-    with pytest.raises(errors.UnsupportedOperationException, match="all of its nodes"):
-        ApplyingContext().create_key(key_spec="RSA_4096", key_usage="SIGN_VERIFY")
 
 
 @pytest.mark.slow

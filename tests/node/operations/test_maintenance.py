@@ -11,6 +11,7 @@ from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.schema.keys.rotation import RotateKeyAutomatically
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.clock import Tick
+from keycluster.cluster.schema.region.quotas import CountKeys
 from keycluster.cluster.state_machine.keys.grants import GONE_PER_TICK
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.types import KeyId, NodeId
@@ -25,9 +26,17 @@ from tests.support.identity_machine import IdentityMachine
 DAY_S = 24 * 3600
 
 
+def surveyed_region() -> ApplyingContext:
+    """A region whose leader has finished the survey of its rows, which follows the founding."""
+    region = ApplyingContext()
+    while not is_surveyed(region.machine.state):
+        region.machine.ok(CountKeys(), caller=region.machine.region_speaks)
+    return region
+
+
 def region_with_due_work(keys: int = 1) -> tuple[ApplyingContext, list[str]]:
     """Some keys, each with a deletion due in seven days and another key with a rotation due in ninety."""
-    region = ApplyingContext()
+    region = surveyed_region()
     doomed = [region.create_key() for _ in range(keys)]
     for key in doomed:
         region.write("ScheduleKeyDeletion", wire.ScheduleKeyDeletionRequest(key_id=key, pending_window_in_days=7))
@@ -143,7 +152,7 @@ async def test_refused_or_lost_command_is_left_to_the_next_look(autojump_clock: 
 
 async def test_run_looks_again_and_again(autojump_clock: Any) -> None:
     """A tick at each look, until it is cancelled."""
-    region = ApplyingContext()
+    region = surveyed_region()
     async with trio.open_nursery() as nursery:
         await nursery.start(maintenance_of(region).run)
         await trio.sleep(3.5 * maintenance.LOOK_EVERY_S)

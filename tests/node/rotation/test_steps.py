@@ -25,6 +25,7 @@ from keycluster.cluster.schema.region.rotation import (
 )
 from keycluster.cluster.state_machine.sealed_rows import SEALED_FIELDS, STEP_ROWS, token_meta
 from keycluster.cluster.types import SECOND
+from keycluster.cluster.versions import KNOWN
 from keycluster.node.identity import pki
 from keycluster.node.identity.backing_keys import new_backing_key
 from keycluster.node.identity.certificates import seal_authority
@@ -52,7 +53,7 @@ class Leader(KeyMachine):
         self.keyring = Keyring(REGION, {1: b"\7" * 32}, 1)
         made = (pki.new_authority(name, REGION, entropy=ENTROPY, now=self.time) for name in pki.AuthorityName)
         self.own(replace(FOUNDING, authorities=tuple(seal_authority(one, self.keyring, ENTROPY) for one in made)))
-        self.apply_payload(encode_version(2), EntryKind.VERSION)
+        self.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
 
     def own(self, body) -> None:
         self.ok(body, caller=self.region_speaks)
@@ -85,7 +86,7 @@ class Leader(KeyMachine):
 
     def admit(self, node) -> None:
         self.ok(token := self.token())
-        self.own(AdmitMember(token.token_id, new_member(node, "b", MemberRole.LEARNER), 2))
+        self.own(AdmitMember(token.token_id, new_member(node, "b", MemberRole.LEARNER), KNOWN.newest))
         self.own(RegisterHybridKey(node, PAIR.public, self.region.generation))
 
     def set_recovery_key(self) -> None:

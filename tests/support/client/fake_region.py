@@ -233,8 +233,6 @@ class FakeNode:
         """Returns the access key id, or "" if the login fails."""
         hello = frames.decode_client_greeting(await next_body())
         assert isinstance(hello, frames.Hello)
-        if isinstance(hello, frames.NamedHello):  # Like a node of release 0.3.0.
-            return ""
         region, node = self.claims
         challenge = frames.Challenge(os.urandom(32), region, NodeId(node))
         await stream.send(frames.encode_greeting(challenge))

@@ -1,6 +1,7 @@
 """The state machines of linked regions, in memory. Tests decide which messages arrive, when, and how often.
 
 Messages are built and merged by the node's own functions. Key tokens travel as they are, in place of wrapped material.
+A region in a version that nodes no longer serve stands for its old release, whose commands `apply` still meets.
 """
 
 from dataclasses import dataclass
@@ -64,6 +65,19 @@ def replicate(region, **fields):
 
 def hand_over(region):
     return UpdatePrimaryRegion(KEY, region, bytes(16))
+
+
+def as_proposed_in(version, body):
+    """Returns a `ReceiveKeyReport` as the release of that version proposed it: without the later fields."""
+    report = body.report
+    if report is not None and version < features.ANNOUNCED_DELETIONS.since:
+        report = replace(report, is_pending_deletion=False)
+    if version >= features.ROSTERS.since:
+        return replace(body, report=report)
+    if report is not None:
+        config = replace(report.config, tenure=0, discarded=b"", is_alone=False, provenance=())
+        report = replace(report, roster=None, config=config)
+    return replace(body, report=report, region_id="", incarnation=0)
 
 
 class RelatedRegions(dict):
@@ -235,7 +249,7 @@ class RelatedRegions(dict):
         body = messages.command_for(
             machine.state, sent.sender, peer, sent.message, seal=lambda _, one: one.secret, acknowledges=index
         )
-        error = machine.apply(body, caller=machine.region_speaks).error()
+        error = machine.apply(as_proposed_in(machine.region.version, body), caller=machine.region_speaks).error()
         if sent.is_response:
             assert error is None or error.code in ("AccessDeniedException", "AlreadyExistsException"), error
             return None

@@ -23,7 +23,7 @@ def condition(**changes):
     inspection = NodeInspection(trail_on_machine=False, archive_on_machine=False, clear_shares=())
     fields = {"peers_connected": NAMES, "clock_offset_seconds": 0.0, "disk_free_bytes": 1 << 40}
     fields |= {"peer_dials": tuple(PeerDial(node_id=name) for name in NAMES), "log_sync_seconds": 0.001}
-    return NodeCondition(**fields | {"inspection": inspection, "release": "0.5.0", "commit": "a1"} | changes)
+    return NodeCondition(**fields | {"inspection": inspection, "release": "0.6.0", "commit": "a1"} | changes)
 
 
 def backups(**changes):

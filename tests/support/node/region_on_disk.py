@@ -93,7 +93,7 @@ def secrets_on_disk(config: NodeConfig, environment: Environment) -> NodeSecrets
 class RegionOnDisk:
     """Implements `Consensus` for a one-node region."""
 
-    def __init__(self, folder: Path, *, version: int = 1) -> None:
+    def __init__(self, folder: Path, *, version: int | None = None) -> None:
         self.environment = real_environment()
         self.config = node_config(folder, "n1")
         self.founded: FoundedRegion = found_region(

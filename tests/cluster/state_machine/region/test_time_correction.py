@@ -179,7 +179,6 @@ def test_a_region_that_version_3_left_ahead_recovers():
     machine.pass_time(40 * DAY, running=False)
     during = doomed(machine, 7)
     jump(machine, -40 * DAY)
-    assert "version 4" in time_ahead_warning(machine.state, machine.time)
     at_version(machine).ok(ConfirmTime())
     assert not is_destroyed(machine, before)
     jump(machine, 0)

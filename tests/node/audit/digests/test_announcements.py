@@ -6,14 +6,13 @@ from typing import Any
 import pytest
 import trio
 
-from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.audit.digests import FILES_PER_COMMAND_MAX
-from keycluster.cluster.versions import FIRST, KNOWN
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.audit.digests.announcements import TRY_AGAIN_S, FileAnnouncer
 from keycluster.node.audit.digests.content import FOLDERS
 from keycluster.node.audit.packing import PackedFile
+from keycluster.node.consensus.interface import NoLeader
 from tests.support.context_on_memory import ACCOUNT, NOW
 from tests.support.node.audit.digests.signed_region import SPOOL, SignedRegion
 
@@ -44,17 +43,22 @@ async def test_region_learns_of_files_at_once(nursery: trio.Nursery, autojump_cl
     assert region.disk.list(SPOOL) == []
 
 
-async def test_region_in_version_1_learns_of_them_after_its_rise(nursery: trio.Nursery, autojump_clock: Any) -> None:
+async def test_region_learns_of_them_once_it_has_a_leader_again(nursery: trio.Nursery, autojump_clock: Any) -> None:
     """Until then delivery goes on. The node may be restarted meanwhile."""
-    region = SignedRegion(version=FIRST)
+
+    async def refuse(_command: bytes) -> None:
+        raise NoLeader
+
+    region = SignedRegion()
+    propose, region.consensus.propose = region.consensus.propose, refuse
     told = announcements(region)
     await told.announce([packed(1)])
     assert not await told.tell()
     region.disk.crash()
     await nursery.start(announcements(region).run)
     await trio.sleep(3 * TRY_AGAIN_S)
-    assert region.consensus.proposed == []
-    region.machine.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
+    assert known(region) == 0
+    region.consensus.propose = propose
     await trio.sleep(2 * TRY_AGAIN_S)
     assert known(region) == 1
 

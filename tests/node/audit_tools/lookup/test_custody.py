@@ -1,7 +1,6 @@
 """An operator's search finds each custody change once, and says if it can't."""
 
 import json
-import math
 
 import pytest
 from msgspec.structs import replace
@@ -71,7 +70,7 @@ def test_an_operators_pages_merge_its_trail_with_the_custody_changes(trail, monk
     ("since", "fields", "is_incomplete"),
     [
         (0.0, {"operation": "AdmitNode"}, False),
-        (math.inf, {"operation": "AdmitNode"}, True),
+        (UPGRADE, {"operation": "AdmitNode"}, True),
         (UPGRADE, {"writes_only": True}, True),
         (UPGRADE, {"custody_only": True}, True),
         (UPGRADE, {"custody_only": True, "start_time": UPGRADE}, False),

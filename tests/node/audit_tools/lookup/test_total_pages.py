@@ -177,7 +177,6 @@ def test_sessions_are_grouped_by_role_and_origin_except_in_the_released_json(mer
     assert len(json.loads(printed(capsys, *words, "--json").out)) == 4
     roles = json.loads(printed(capsys, *words, "--json", "--by-role").out)
     assert sorted(one["started_by"] for one in roles) == [[], ["web-identity/pod"]]
-    # A node of release 0.5.0 ignores `group_by_role`.
     assert result(merged, group_by_caller=True) == result(merged, **BY_ROLE)
 
 

@@ -390,10 +390,10 @@ def test_reprs_show_no_secret(region: ContextOnMemory) -> None:
 
 
 def test_a_key_that_is_not_cached_is_read_once(monkeypatch) -> None:
-    """Before it, only the small row that says whose it is. After it, the one that says whether it is archived."""
+    """Before it, only the small row that says whose it is."""
     region, tables = ApplyingContext(), []
     key = region.create_key()
     get = region.context.view.get
     monkeypatch.setattr(region.context.view, "get", lambda table, row: tables.append(table) or get(table, row))
     region.ask("Encrypt", key_id=key, plaintext=b"x")
-    assert [table for table in tables if table != Table.REGION] == [Table.ACCOUNT_KEYS, Table.KEYS, Table.ARCHIVE]
+    assert [table for table in tables if table != Table.REGION] == [Table.ACCOUNT_KEYS, Table.KEYS]

@@ -8,6 +8,7 @@ from keycluster import KeyClient
 from keycluster.cli.common.bootstrap import init_region
 from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.types import AccountId, KeyId
+from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.node.config import load_config
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import join_region
@@ -47,7 +48,8 @@ class RecordedRegion(UpgradeRegion):
         self._records = records
         self._promised = Promised()
         self.configure("a1")
-        config = replace(load_config(folder / "a1" / "node.toml"), hold_version=1)  # So that the run records a rise.
+        # Only the founding is held, so that the run records a rise.
+        config = replace(load_config(folder / "a1" / "node.toml"), hold_version=OLDEST_SERVED)
         init_region(config, account=AccountId("123456789012"), endpoints=self.endpoints, environment=real_environment())
 
     def disk(self, name: str) -> NodeDisk:

@@ -10,12 +10,13 @@ from keycluster.cli.access import iam_policies
 from keycluster.cli.main import main
 from keycluster.cluster.schema.iam.inline_policies import PutUserPolicy
 from keycluster.cluster.schema.iam.oidc_providers import CreateProvider
+from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire import access
 from tests.support.policy_region import PolicyRegion, allow, deny, policy
 from tests.support.token_issuer import AUDIENCE, URL
 
 HOST, MFA = URL.removeprefix("https://"), "aws:MultiFactorAuthPresent"
-NOT_YET, UNREGISTERED = "until the region is at version 4", "isn't a registered issuer"
+UNREGISTERED = "isn't a registered issuer"
 
 
 def on(key):
@@ -26,8 +27,8 @@ def on(key):
 def warnings(monkeypatch, tmp_path, capsys):
     """Runs `iam policy put` against a region's handlers, and returns its warnings."""
 
-    def put(statement, *, version=4, failure=None):
-        region = PolicyRegion(version)
+    def put(statement, *, failure=None):
+        region = PolicyRegion(OLDEST_SERVED)  # The next version rejects a Deny with an unregistered issuer.
         region.identities.register_issuer()
         region.change(CreateProvider("https://provided.example", (AUDIENCE,), (), ()))
         user = region.user("ann")  # Checking needs no permission.
@@ -67,12 +68,6 @@ def test_a_claim_of_an_unregistered_issuer_gets_a_warning(warnings, statement):
 
 def test_a_claim_of_a_registered_issuer_gets_none(warnings):
     assert warnings(deny("kms:*", Condition=on(f"{HOST.upper()}:SUB"))) == []
-
-
-@pytest.mark.parametrize("failure", [None, errors.UnknownOperationException("")])
-def test_a_claim_gets_a_warning_before_sessions_have_it(warnings, failure):
-    [warning] = warnings(allow("kms:*", Condition=on(f"{HOST}:sub")), version=3, failure=failure)
-    assert NOT_YET in warning
 
 
 @pytest.mark.parametrize("failure", [errors.ThrottlingException(""), errors.DeadlineExceeded("")])

@@ -2,14 +2,14 @@
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam.roles import DeleteRole
-from keycluster.cluster.schema.records import ONLY_ROW, Table
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.iam.session_rows import BATCH
+from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire import access, iam, sts
-from keycluster.cluster.wire.errors import KMSInternalException, UnsupportedOperationException
+from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.api.revoked_connections import RevokedConnectionCloser
 from keycluster.node.operations.maintenance import Maintenance
 from tests.support.applying_context import ApplyingContext
@@ -47,9 +47,7 @@ def test_list_has_the_live_sessions_of_the_account_or_role() -> None:
 async def test_leader_indexes_old_sessions_and_deletes_revoked_ones_in_one_round() -> None:
     machine = SessionMachine(version=2)
     old = [machine.assume("a", machine.alice).access_key_id for _ in range(3 * BATCH)]
-    with pytest.raises(UnsupportedOperationException):
-        listed(ApplyingContext(machine))
-    machine.apply_payload(encode_version(3), EntryKind.VERSION)
+    machine.apply_payload(encode_version(OLDEST_SERVED), EntryKind.VERSION)
     region = ApplyingContext(machine)
     with pytest.raises(KMSInternalException, match="still indexing"):
         listed(region)
@@ -64,15 +62,9 @@ async def test_leader_indexes_old_sessions_and_deletes_revoked_ones_in_one_round
     assert machine.stored == 0
 
 
-def new_region() -> Region:
-    region = Region()
-    region.put(Table.REGION, ONLY_ROW, replace(region.context.region_record, version=3))
-    return region
-
-
 @pytest.mark.slow
 async def test_revoked_session_loses_its_connection_while_its_row_is_still_there() -> None:
-    region = new_region()
+    region = Region()
     connections = region.native_server.connections
     async with region.native() as root, region.connect(region.native_server) as session:
         user = (await root.ask_for("iam:CreateUser", {"UserName": "alice"}, iam.CreateUserResponse)).user
@@ -100,7 +92,7 @@ async def test_revoked_session_loses_its_connection_while_its_row_is_still_there
 @pytest.mark.parametrize("name", ["pod", "missing"])
 async def test_untrusted_token_never_reaches_the_log(account: str, name: str) -> None:
     """Otherwise it would delay the commands of the account that it names."""
-    region, issuer = new_region(), TokenIssuer()
+    region, issuer = Region(), TokenIssuer()
     region.put(Table.ISSUERS, URL.encode(), issuer.record)
     pod = iam.CreateRoleRequest(role_name="pod", assume_role_policy_document=web_trust_policy("another subject"))
     assert (await region.perform("iam:CreateRole", pod)).error is None
@@ -117,7 +109,7 @@ async def test_untrusted_token_never_reaches_the_log(account: str, name: str) ->
 
 
 async def test_owner_of_the_role_gets_a_record_of_the_untrusted_token() -> None:
-    region, issuer = new_region(), TokenIssuer()
+    region, issuer = Region(), TokenIssuer()
     region.put(Table.ISSUERS, URL.encode(), issuer.record)
     pod = iam.CreateRoleRequest(role_name="pod", assume_role_policy_document=web_trust_policy("another subject"))
     role = (await region.perform("iam:CreateRole", pod)).response.role

@@ -8,6 +8,7 @@ from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.rotation import load_rotation
 from keycluster.cluster.schema.replay.revocations import ROTATED_TO, Revocation
+from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire import errors
 from tests.support.identity_machine import IdentityMachine
 from tests.support.import_steps import maintain, now, refuses
@@ -126,7 +127,7 @@ def test_a_key_from_version_2_rotates_after_the_upgrade() -> None:
     refuses(region, errors.UnsupportedOperationException, key, B, **NEW)
     with pytest.raises(errors.UnsupportedOperationException, match="origin is EXTERNAL"):
         region.ask("RotateKeyOnDemand", key_id=key)
-    region.machine.apply_payload(encode_version(3), EntryKind.VERSION)
+    region.machine.apply_payload(encode_version(OLDEST_SERVED), EntryKind.VERSION)
     region.context.clear()
     region.put(key, B, **NEW)
     region.ask("RotateKeyOnDemand", key_id=key)

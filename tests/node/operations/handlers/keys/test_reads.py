@@ -32,6 +32,7 @@ from keycluster.cluster.wire.errors import (
 from keycluster.cluster.wire.nodes import ListNodesRequest
 from tests.support.applying_context import ApplyingContext
 from tests.support.context_on_memory import ACCOUNT
+from tests.support.key_machine import KeyMachine
 
 DAY_S = 24 * 3600
 
@@ -204,9 +205,8 @@ def test_rotations_are_listed_oldest_first_the_first_material_on_request() -> No
 
 def test_last_use_is_the_newer_of_the_region_s_and_the_node_s_own() -> None:
     """An unused key has an empty last use, and the dates show the period that this covers."""
-    region = ApplyingContext()
-    machine = region.machine
-    old = region.create_key()
+    machine = KeyMachine()  # Version 1 recorded no uses.
+    region, old = ApplyingContext(machine), machine.create_key().key_id
     machine.pass_time(60)
     machine.ok(Tick(), caller=machine.region_speaks)
 
@@ -216,7 +216,6 @@ def test_last_use_is_the_newer_of_the_region_s_and_the_node_s_own() -> None:
         assert answer.key_id == key
         return answer
 
-    assert last(old).tracking_start_date is None, "the region isn't told yet"
     machine.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
     since = machine.time / SECOND
     machine.pass_time(60)

@@ -4,9 +4,10 @@ import pytest
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam.attachments import AttachUserPolicy
+from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.access import GetResourcesRequest, TagFilter
-from keycluster.cluster.wire.errors import InvalidParameterException, UnsupportedOperationException
+from keycluster.cluster.wire.errors import InvalidParameterException
 from keycluster.node.operations.handlers.keys import tagged_keys
 from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, deny
 
@@ -50,11 +51,6 @@ def test_all_filters_must_match_with_any_of_their_values(region):
     assert having(Team=None) == having(team=("blue",), stage=None) == set()
     for types, count in ((("kms",), 2), (("s3", "kms:key"), 2), (("kms:alias", "ec2"), 0), ((), 2)):
         assert len(arns(region, resource_type_filters=types)) == count
-
-
-def test_it_waits_for_the_version_in_which_a_deny_can_test_a_session():
-    with pytest.raises(UnsupportedOperationException, match="before all of its nodes"):
-        PolicyRegion(version=3).ask(EVERYTHING)
 
 
 def test_another_accounts_key_is_never_listed_even_if_it_is_shared(region):
@@ -103,7 +99,7 @@ def test_a_stored_statements_wildcards_can_deny_only_the_tagging_api(statements,
     key, user = region.key(), region.user("ann", allow("kms:*"), *statements)
     requests = wire.EncryptRequest(key_id=key, plaintext=b"x"), wire.EnableKeyRequest(key_id=key)
     assert all(region.may(user, request) for request in requests)
-    region.machine.apply_payload(encode_version(4), EntryKind.VERSION)
+    region.machine.apply_payload(encode_version(OLDEST_SERVED), EntryKind.VERSION)
     region.hear()
     assert all(region.may(user, request) for request in requests)
     assert region.may(user, EVERYTHING) is finds
@@ -122,7 +118,7 @@ def test_a_stored_statement_that_cannot_be_evaluated_fails_closed_and_spares_the
         region.user("allowed", allow("kms:*"), allow("tag:GetResources", Condition=unknown)),
         region.user("denied", allow("*"), deny("tag:GetResources", Condition=unknown)),
     )
-    region.machine.apply_payload(encode_version(4), EntryKind.VERSION)
+    region.machine.apply_payload(encode_version(OLDEST_SERVED), EntryKind.VERSION)
     region.hear()
     for user in users:
         assert not region.may(user, EVERYTHING)

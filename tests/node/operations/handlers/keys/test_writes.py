@@ -17,8 +17,7 @@ from keycluster.cluster.types import MILLISECOND
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError, KMSInternalException
 from tests.support.applying_context import ApplyingContext
-from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.support.identity_machine import IdentityMachine
+from tests.support.context_on_memory import ACCOUNT
 
 
 def test_create_key_makes_a_random_id_and_a_token_that_opens_for_that_key_alone() -> None:
@@ -78,7 +77,6 @@ def test_create_key_makes_a_random_id_and_a_token_that_opens_for_that_key_alone(
             "EXTERNAL_KEY_STORE",
         ),
         ({"policy": "my policy"}, "MalformedPolicyDocumentException", "^$"),
-        ({"policy": default_policy(OTHER_ACCOUNT, "aws")}, "UnsupportedOperationException", "default key policy"),
         ({"tags": (wire.Tag(tag_key="aws:x", tag_value=""),)}, "TagException", "reserved"),
         ({"tags": (wire.Tag(tag_key="x", tag_value=""),) * 2}, "TagException", "Duplicate"),
         (
@@ -98,7 +96,7 @@ def test_create_key_of_what_cannot_be_made_here_is_refused(members: dict[str, An
 
 def test_concurrently_created_keys_have_adjacent_ids() -> None:
     """Their rows then share database pages."""
-    region = ApplyingContext(IdentityMachine(version=3))
+    region = ApplyingContext()
     ids = {region.body("CreateKey", wire.CreateKeyRequest()).key_id for _ in range(3)}
     assert len(ids) == 3
     assert {int(key_id[:4], 16) for key_id in ids} == {region.context.now() // MILLISECOND % 2**16}

@@ -7,17 +7,16 @@ from pathlib import Path
 from typing import Any
 
 from keycluster.cluster.environment import NO_METADATA, ObjectStore, ObjectTaken
-from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.audit.digests import AnnouncedFile, AnnounceFiles
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.types import AccountId
-from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.digests.content import FOLDERS
 from keycluster.node.audit.digests.writer import DigestWriter
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.environment.entropy import SimEntropy
 from tests.support.applying_context import ApplyingContext
 from tests.support.context_on_memory import ACCOUNT
+from tests.support.identity_machine import IdentityMachine
 
 HOUR_S = 3600
 SPOOL = Path("/data/audit")
@@ -47,12 +46,10 @@ class MemoryStore:
 
 
 class SignedRegion(ApplyingContext):
-    """A region whose version has digests. The node dies after `kill_after` steps of proposing or storing."""
+    """A region whose node dies after `kill_after` steps of proposing or storing."""
 
-    def __init__(self, *, version: int = KNOWN.newest) -> None:
-        super().__init__()
-        if version > 1:
-            self.machine.apply_payload(encode_version(version), EntryKind.VERSION)
+    def __init__(self) -> None:
+        super().__init__(IdentityMachine())
         self.disk = CrashDisk(1)
         self.store = MemoryStore()
         self.kill_after: int | None = None
