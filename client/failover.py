@@ -29,7 +29,7 @@ from keycluster.client.envelope.format import PUBLIC_KEY_NAME
 from keycluster.client.region import PAUSE_SECONDS_MAX, Region
 from keycluster.client.related_keys import in_region, is_alias, multi_region_id, multi_region_id_in, region_of
 from keycluster.client.renewal import REJECTIONS
-from keycluster.cluster.wire.errors import AWAITS_CONFIRMATION, MAY_BE_LOST
+from keycluster.cluster.wire.errors import MAY_BE_LOST
 from keycluster.cluster.wire.nodes import ListNodesRequest, ListNodesResponse
 from keycluster.cluster.wire.operations import Shape
 from keycluster.cluster.wire.sts import GetCallerIdentityRequest, GetCallerIdentityResponse
@@ -83,8 +83,6 @@ log.addHandler(logging.NullHandler())
 
 def is_unavailability(error: errors.KeyclusterError) -> bool:
     """Whether the region couldn't decide the call. Throttling is a decision: failing over would evade a rate limit."""
-    if isinstance(error, errors.UnrecognizedClientException):
-        return error.message.endswith(AWAITS_CONFIRMATION)
     if isinstance(error, errors.KmsError):
         return error.retryable and not isinstance(error, errors.ThrottlingException)
     return isinstance(error, errors.DeadlineExceeded | errors.NodesUnreachable | errors.NodeNotTrusted)

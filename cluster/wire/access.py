@@ -441,8 +441,7 @@ class RoleSession(Shape, frozen=True, kw_only=True):
     source_access_key_id: str | None = None
     """The long-term access key that the caller used, if it is a user of this account."""
     earlier_callers: tuple[str, ...] | None = None
-    """The ARNs of this account's other users and roles whose credentials led to the session. Absent from a node
-    before release 0.5.0."""
+    """The ARNs of this account's other users and roles whose credentials led to the session."""
 
 
 class ListRoleSessionsResponse(Shape, frozen=True, kw_only=True):

@@ -80,8 +80,6 @@ class DryRunOperationException(KmsError):
     code = "DryRunOperationException"
 
 
-AWAITS_CONFIRMATION = "The region was restored, and accepts no older access key until an operator confirms that."
-"""Ends release 0.4.0's refusal of a login. Clients match it to tell a region that isn't back yet from a revocation."""
 NOT_READY = (
     "The region isn't ready for applications: it was restored or rolled back, and accepts no older credentials until "
     "`keycluster region confirm-restore`. For that, `keycluster access-key recover` creates an access key on a node."

@@ -87,7 +87,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
 
 
 class NamedHello(Hello, frozen=True, array_like=True, tag=10):
-    """A `Hello` with the `userAgent` for the connection's audit records. Nodes before 0.4.0 close the connection."""
+    """A `Hello` with the `userAgent` for the connection's audit records."""
 
     user_agent: Annotated[str, Meta(min_length=1, max_length=USER_AGENT_CHARS_MAX)]
 

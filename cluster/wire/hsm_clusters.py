@@ -31,7 +31,7 @@ class HsmHealth(Shape, frozen=True, kw_only=True):
     unreached: tuple[str, ...] = ()
     """The members that the HSM has no connection to."""
     counts: tuple[HsmObjectCount, ...] = ()
-    """The HSM's number of objects of each kind. Empty if it didn't respond, or runs a release before 0.4.0."""
+    """The HSM's number of objects of each kind. Empty if it didn't respond."""
 
 
 class Hsm(Shape, frozen=True, kw_only=True):

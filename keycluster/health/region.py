@@ -12,7 +12,7 @@ from keycluster.cluster.wire.admin import (
     NodeStatusResponse,
     NodeWarning,
 )
-from keycluster.cluster.wire.errors import AWAITS_CONFIRMATION, NOT_READY
+from keycluster.cluster.wire.errors import NOT_READY
 
 UNKNOWN_SUBJECT: Final = ""
 """The subject of the warnings from a release that doesn't report subjects."""
@@ -60,7 +60,7 @@ class NodeHealth:
     @property
     def awaits_confirmation(self) -> bool:
         """Whether the node refused the access key because its region was rolled back or restored."""
-        return NOT_READY in self.trouble or AWAITS_CONFIRMATION in self.trouble
+        return NOT_READY in self.trouble
 
     @property
     def release(self) -> str | None:

@@ -94,7 +94,7 @@ def unnamed_versions(source: str) -> Iterator[tuple[int, str]]:
                 yield from ((node.lineno, text) for text in map(ast.unparse, (left, *rights)) if VERSION.search(text))
             case ast.keyword("until", ast.Tuple([first, _])) if is_number(first):
                 yield node.lineno, "until"
-            case ast.Call(ast.Name(name), _, keywords) if name in ("ConditionKey", "require_version"):
+            case ast.Call(ast.Name("ConditionKey" as name), _, keywords):
                 if any(one.arg in ("since", "version") and is_number(one.value) for one in keywords):
                     yield node.lineno, name
             case ast.AnnAssign(ast.Name("since"), ast.Subscript(ast.Name("ClassVar")), ast.Constant()):

@@ -65,13 +65,13 @@ class AccessKeyEntry(Shape, frozen=True, kw_only=True):
     access_key_id: str
     account: str
     principal: str | None = None
-    """The ARN of the key's owner: a user, or the account's root. Absent from nodes of release 0.1.0."""
+    """The ARN of the key's owner: a user, or the account's root."""
     operator: bool
     active: bool
     """False once the key was deactivated, after which no node accepts it."""
     created: UnixSeconds
     scope: str | None = None
-    """`read`, `backup`, `daily` or `all` for an operator's key. Absent from nodes of releases before 0.3.0."""
+    """`read`, `backup`, `daily` or `all` for an operator's key."""
 
 
 class ListAccessKeysResponse(Shape, frozen=True, kw_only=True):

@@ -10,9 +10,9 @@ class CreateBackupRequest(Shape, frozen=True, kw_only=True):
     """Requests a copy of the whole current state. The node erases the copy a minute after it was last read."""
 
     with_region_id: bool | None = None
-    """Whether the backup's header should include the region's id. Release 0.2.0 can't read such a header."""
+    """Whether the backup's header should include the region's id."""
     with_era: bool | None = None
-    """Whether the header should include the era, which RecordBackup needs. Release 0.3.0 can't read such a header."""
+    """Whether the header should include the era, which RecordBackup needs."""
 
 
 class CreateBackupResponse(Shape, frozen=True, kw_only=True):

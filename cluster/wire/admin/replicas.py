@@ -88,7 +88,7 @@ class RelatedKeyEntry(Shape, frozen=True, kw_only=True):
     is_rotating: bool
     """Whether new material waits to become current."""
     key_state: str | None = None
-    """The state of this region's key. Release 0.3.0 reports neither this nor the later fields."""
+    """The state of this region's key."""
     is_listed: bool | None = None
     """Whether the key's configuration lists the related region."""
     is_dropped: bool | None = None

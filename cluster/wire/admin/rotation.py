@@ -40,7 +40,7 @@ class Authority(Shape, frozen=True, kw_only=True):
     nodes_behind: tuple[str, ...]
     """The members whose certificate was issued under a CA key that has since been replaced."""
     replacements_left: int | None = None
-    """The replacements of its key after which all earlier CA files still work. Absent up to release 0.5.0."""
+    """The replacements of its key after which all earlier CA files still work."""
 
 
 class DescribeRotationResponse(Shape, frozen=True, kw_only=True):

@@ -12,7 +12,7 @@ class NodeStatusRequest(Shape, frozen=True, kw_only=True):
 
     self_test: bool | None = None
     """Whether the node should test its seals, configuration file and audit store now. The results are in its status
-    once `condition.is_testing` is false. Releases before 0.4.0 ignore it."""
+    once `condition.is_testing` is false."""
 
 
 class MemberStatus(Shape, frozen=True, kw_only=True):
@@ -108,9 +108,8 @@ class BackupStatus(Shape, frozen=True, kw_only=True):
     archive: ArchiveStatus | None = None
     """Absent if the region has no archive."""
     exposure: BackupExposure | None = None
-    """Absent if the node runs release 0.3.0 or an older one."""
     key_stores: tuple[KeyStoreProtection, ...] | None = None
-    """The custom key stores that have keys, whose material only HSM backups have. Absent before release 0.5.0."""
+    """The custom key stores that have keys, whose material only HSM backups have."""
 
     @property
     def is_archived(self) -> bool:
@@ -144,7 +143,7 @@ class NodeWarning(Shape, frozen=True, kw_only=True):
     """The subject, such as `clock` or `disk`. Later releases may add subjects."""
     text: str
     kind: str | None = None
-    """Distinguishes warnings about one subject that need different remedies. Absent up to release 0.5.0."""
+    """Distinguishes warnings about one subject that need different remedies."""
 
 
 class PeerDial(Shape, frozen=True, kw_only=True):
@@ -163,14 +162,14 @@ class NodeInspection(Shape, frozen=True, kw_only=True):
     """The start-up checks that couldn't be made, each with the reason."""
     start_advice: tuple[str, ...] = ()
     installed_release: str | None = None
-    """The release that the node would run after a restart. Absent before release 0.5.0."""
+    """The release that the node would run after a restart."""
     key_files_on_data_disk: tuple[str, ...] = ()
     """The seals' key files that are on the same disk as the data directory."""
     trail_on_machine: bool
     """Whether the node delivers audit files to a directory that is on no network file system."""
     archive_on_machine: bool
     clear_shares: tuple[str, ...] | None = None
-    """The directories in which `setup` has left unencrypted recovery shares. Absent up to release 0.5.0."""
+    """The directories in which `setup` has left unencrypted recovery shares."""
 
 
 class NodeCondition(Shape, frozen=True, kw_only=True):
@@ -191,18 +190,17 @@ class NodeCondition(Shape, frozen=True, kw_only=True):
     is_testing: bool = False
     """Whether a requested self-test is still running."""
     stores_verified: UnixSeconds | None = None
-    """The time of the last verification that the node's log and state passed. Absent before release 0.5.0."""
+    """The time of the last verification that the node's log and state passed."""
     release: str | None = None
-    """The release that the node runs. Absent before release 0.5.0."""
+    """The release that the node runs."""
     commit: str | None = None
     """The Git commit of the node's code, followed by `-dirty` if it had uncommitted changes. Absent if unknown."""
     awaits_confirmation: bool = False
     """Whether the region was restored or rolled back, and is not ready for applications until ConfirmRestore."""
     peer_dials: tuple[PeerDial, ...] | None = None
-    """From the last requested self-test, which also tried the installed program. Absent before the first one, and up to
-    release 0.5.0."""
+    """From the last requested self-test, which also tried the installed program. Absent before the first one."""
     log_sync_seconds: float | None = None
-    """The median duration of the latest writes to the Raft log, or 0 if none is recent. Absent up to release 0.5.0."""
+    """The median duration of the latest writes to the Raft log, or 0 if none is recent."""
 
 
 class NodeStatusResponse(Shape, frozen=True, kw_only=True):
@@ -239,14 +237,10 @@ class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     audit_drained: tuple[str, ...] = ()
     """The nodes that delivered all their audit records before they stopped or left."""
     region_id: str | None = None
-    """An id that distinguishes regions with the same name, and survives a restore. Absent below region version 3."""
+    """An id that distinguishes regions with the same name, and survives a restore."""
     backups: BackupStatus | None = None
-    """The status of the region's backups. Absent from nodes of releases before 0.3.0."""
     condition: NodeCondition | None = None
-    """Absent from nodes of releases before 0.4.0."""
     links: tuple[RegionLink, ...] = ()
     seals: tuple[SealStatus, ...] = ()
     listeners: NodeListeners | None = None
-    """Absent from nodes of releases before 0.4.0."""
     custody: CustodyStatus | None = None
-    """Absent below region version 5."""
