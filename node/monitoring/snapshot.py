@@ -10,6 +10,7 @@ from keycluster.cluster.environment import Children, Clock, ProcessUsage
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.members import MemberRole, MemberState, load_members
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.schema.region.voids import command_name, load_quarantines
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.admin import ArchiveStatus, BackupExposure, BackupStatus, NodeCondition, RegionLink
@@ -96,7 +97,8 @@ class MetricsSnapshot:
     def _why_not_serving(self) -> str:
         if self.member.replica.clock_verdict is ClockVerdict.REFUSES:
             return f"{WRONG_CLOCK} by {self.clock_offset_s or 0:+.0f} s from cluster time: correct it (NTP)"
-        return OLD_STATE if self.member.replica.has_old_state else NO_LEASE
+        has_state = load_region(self.member.consensus.view) is not None  # A new node has yet to receive it.
+        return OLD_STATE if has_state and self.member.replica.has_old_state else NO_LEASE
 
     @cached_property
     def status(self) -> MemberStatus:

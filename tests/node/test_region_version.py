@@ -21,7 +21,7 @@ from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.node.membership import joining, version_raiser
 from keycluster.node.membership.joining import JoinFailed
-from keycluster.node.monitoring.snapshot import OLD_STATE, MetricsSnapshot
+from keycluster.node.monitoring.snapshot import NO_LEASE, OLD_STATE, MetricsSnapshot
 from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
 from keycluster.node.storage.data_directory import open_stores
@@ -227,6 +227,18 @@ async def test_older_data_is_served_once_a_majority_has_this_release(tmp_path: P
         await region.create_key("n2")
         await region.start("n0")
         await region.until(lambda: all(version_at(region, name) == KNOWN.newest for name in NODES))
+
+
+async def test_a_new_node_without_state_does_not_ask_for_an_upgrade(tmp_path: Path, monkeypatch) -> None:
+    """It was admitted, but can't reach its peers."""
+    async with region_in_process(tmp_path) as region:
+        await region.found("n0")
+        await region.all_serve()
+        with monkeypatch.context() as patch:
+            patch.setattr(region, "start", lambda _name: region.kill("n0"))
+            await region.join("n1", az="b")
+        await region.start("n1")
+        assert why_not_ready(region, "n1") == NO_LEASE
 
 
 async def test_a_node_that_skips_a_release_leaves_the_others_alone(tmp_path: Path, monkeypatch) -> None:
