@@ -5,13 +5,13 @@ from contextlib import suppress
 from typing import Final
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR, CKU, TokenFlag
+from keycluster.host.files import read_file
 from keycluster.host.text import read_text
 from keycluster.node.pkcs11.module import Module, Pkcs11Error, labelled_slots
 from keycluster.node.pkcs11.structures import Mechanisms, Template
 from keycluster.node.pkcs11.token_files import TokenFiles
 
 PIN_BYTES_MAX: Final = 1_024
-PIN_FILE_BYTES_MAX: Final = 65_536
 _PIN_ERRORS: Final = (CKR.PIN_INCORRECT, CKR.PIN_INVALID, CKR.PIN_LEN_RANGE)
 
 
@@ -94,13 +94,12 @@ class UserSession:
 
 def _read_pin(path: str) -> bytes:
     try:
-        with open(path, "rb") as file:
-            pin = read_text(file.read(PIN_FILE_BYTES_MAX)).partition("\n")[0].encode()
+        line = read_text(read_file(path), lenient=True).partition("\n")[0]  # Later lines may have any encoding.
     except OSError as error:
         raise PinUnreadable(f"{path}: the PIN file can't be read: {error.strerror}") from None
     # These errors aren't permanent: an editor may be rewriting the file.
-    except ValueError as error:
-        raise SessionError(f"{path}: {error}") from None
-    if not 0 < len(pin) <= PIN_BYTES_MAX:
+    if "\N{REPLACEMENT CHARACTER}" in line:
+        raise SessionError(f"{path}: the PIN is neither UTF-8 nor UTF-16: save the file as UTF-8")
+    if not 0 < len(pin := line.encode()) <= PIN_BYTES_MAX:
         raise SessionError(f"{path}: the first line must be a PIN of 1 to {PIN_BYTES_MAX} bytes")
     return pin

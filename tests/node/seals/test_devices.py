@@ -83,7 +83,7 @@ def test_the_encoding_of_a_pin_file_costs_no_attempt(tmp_path):
     device = faults.around(softhsm_device(tmp_path, "seal"))
     settings = {name: getattr(device, name) for name in ("module", "token", "pin_file", "variables")}
     seal, owner = SealConfig(SealKind.PKCS11, key="seal", **settings), devices.SealOwner("", "a", tmp_path, DISK)
-    for content, reason in ((b"", "it is empty"), (b"caf\xe9\n", "save the file as UTF-8"), (b"\nx", "first line")):
+    for content, reason in ((b"", "first line"), (b"caf\xe9\n", "save the file as UTF-8"), (b"\nx", "first line")):
         device.pin_file.write_bytes(content)
         with pytest.raises(SealUnavailable, match=reason):
             devices.encrypt_secret(seal, owner, bytes(32))

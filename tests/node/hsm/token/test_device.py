@@ -185,6 +185,12 @@ async def test_a_byte_order_mark_is_no_part_of_the_pin(config, encoding):
         await device.verify(A)
 
 
+async def test_only_the_first_line_of_a_pin_file_must_be_unicode(config):
+    config.pin_file.write_bytes(f"{PIN}\r\nchang\xe9 en mai\r\n".encode("cp1252"))
+    async with opened(device := device_of(config)):
+        await device.verify(A)
+
+
 async def test_a_device_that_is_absent_at_the_start_is_found_later(config, tmp_path):
     [token] = config.pin_file.parent.glob("tokens/*/")
     token.rename(tmp_path / "unplugged")
