@@ -9,12 +9,14 @@ from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.dev.seed_file import read_seed
 from keycluster.cli.main import main
 from keycluster.client.transport import client_context
+from keycluster.node.hsm.officer.journal import JOURNAL_NAME, read_journal
 from keycluster.node.seals.sealing import SealError, open_key_file
 from keycluster.node.system.environment import RealDisk
 
 ZERO = Path("/dev/zero")
 DOTTED = "a" + ".a" * 20_000 + " = 1\n"
 MERGES = "m0: &m0 {a: b}\n" + "".join(f"m{n + 1}: &m{n + 1} {{<<: [{f'*m{n},' * 10}]}}\n" for n in range(10))
+NESTED = '{"a":' + "[" * 100_000
 ENDPOINTS, CONFIG = ("key", "list", "--endpoints"), ("config", "check")
 
 
@@ -22,7 +24,7 @@ ENDPOINTS, CONFIG = ("key", "list", "--endpoints"), ("config", "check")
     ("words", "content", "cause"),
     [
         (ENDPOINTS, None, "longer than 4,194,304 bytes"),
-        (ENDPOINTS, '{"a":' + "[" * 100_000, "nested too deeply"),
+        (ENDPOINTS, NESTED, "nested too deeply"),
         (CONFIG, None, "longer than 65,536 bytes"),
         (CONFIG, "a = " + "[" * 50_000, "nested too deeply"),
         (CONFIG, DOTTED, "dotted key"),
@@ -53,6 +55,14 @@ def test_a_small_seed_file_does_not_expand(name, content, cause, tmp_path) -> No
         assert tracemalloc.get_traced_memory()[1] < 16 << 20
     finally:
         tracemalloc.stop()
+
+
+def test_a_nested_head_or_journal_is_malformed(tmp_path, capsys) -> None:
+    (path := tmp_path / JOURNAL_NAME).write_text(NESTED)
+    with pytest.raises(ValueError, match=r"line 1 of .* is malformed"):
+        read_journal(tmp_path, disk=RealDisk())
+    assert main(["audit", "verify", str(tmp_path), "--head", str(path)]) != 0
+    assert f"{path}: this isn't what `keycluster audit head` prints" in capsys.readouterr().err
 
 
 def test_a_seed_file_may_merge_mappings(tmp_path) -> None:
