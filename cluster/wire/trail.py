@@ -65,7 +65,7 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     """The previous response's `next_token`. The filters must be the same."""
     group_by_role: bool | None = None
     """With `group_by_caller`: counts a role's sessions with the same origin as one caller. That is much faster, because
-    the trail's summaries have those counts. It is ignored before region version 6."""
+    the trail's summaries have those counts."""
     no_summaries: bool | None = None
     """Reads the trail's files instead of their summaries, which aren't signed."""
 

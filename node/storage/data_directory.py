@@ -50,7 +50,7 @@ INCOMING_NAME = "snapshot.in"
 BACKUP_NAME = "backup.out"
 ARCHIVE_NAME = "archive.out"
 
-MARK = b"keycluster init or join did not finish here: run it again\n"
+MARK = b"keycluster region init or node join did not finish here: run it again\n"
 
 
 class DirectoryTaken(Exception):

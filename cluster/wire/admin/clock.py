@@ -29,7 +29,7 @@ class DescribeTimeResponse(Shape, frozen=True, kw_only=True):
     """The median of the voters' clocks."""
     cluster_time: UnixSeconds
     proven_time: UnixSeconds | None = None
-    """The last confirmed time plus running time since. Absent before region version 4."""
+    """The last confirmed time plus running time since."""
     due: tuple[DueDestruction, ...] = ()
     """Up to 100 of the keys and materials that confirming `clock_time` would destroy."""
     next_marker: bytes | None = None

@@ -30,7 +30,7 @@ class DropReplicaResponse(Shape, frozen=True, kw_only=True):
     key_id: str
     """The ARN of the primary."""
     drop_id: str | None = None
-    """Lets the replay after a restore repeat this drop without undoing a later readmission. Since region version 4."""
+    """Lets the replay after a restore repeat this drop without undoing a later readmission."""
 
 
 class ReadmitReplicaRequest(Shape, frozen=True, kw_only=True):
