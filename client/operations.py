@@ -128,6 +128,16 @@ _DESCRIBE_CUSTODY = reading("DescribeCustody", custody.DescribeCustodyResponse)
 _SET_QUORUM = changing("SetQuorum", custody.SetQuorumResponse)
 _GET_APPROVAL_REQUEST = reading("GetApprovalRequest", custody.GetApprovalRequestResponse)
 _SUBMIT_APPROVALS = changing("SubmitApprovals", custody.SubmitApprovalsResponse)
+_CREATE_ACCOUNT = changing("CreateAccount", admin.CreateAccountResponse)
+_NAME_ACCOUNT = changing("NameAccount", admin.NameAccountResponse)
+_LIST_ACCOUNTS = changing("ListAccounts", admin.ListAccountsResponse)
+_LIST_ACCOUNT_DEPENDENTS = changing("ListAccountDependents", admin.ListAccountDependentsResponse)
+_SUSPEND_ACCOUNT = changing("SuspendAccount", admin.SuspendAccountResponse)
+_RESUME_ACCOUNTS = changing("ResumeAccounts", admin.ResumeAccountsResponse)
+_CLOSE_ACCOUNT = changing("CloseAccount", admin.CloseAccountResponse)
+_GET_GUARDRAIL = changing("GetGuardrail", admin.GetGuardrailResponse)
+_SET_GUARDRAIL = changing("SetGuardrail", admin.SetGuardrailResponse)
+_RESET_KEY_POLICY = changing("ResetKeyPolicy", admin.ResetKeyPolicyResponse, "key_id")
 _DESCRIBE_ACCOUNT = reading("DescribeAccount", admin.DescribeAccountResponse)
 _SET_ACCOUNT_QUOTA = changing("SetAccountQuota", admin.SetAccountQuotaResponse)
 _DESCRIBE_TIME = reading("DescribeTime", admin.DescribeTimeResponse)
@@ -1502,10 +1512,18 @@ class Operations(Calls):
         return await self._call(_CREATE_ACCESS_KEY, request, timeout)
 
     async def create_scoped_access_key(
-        self, *, account: str, scope: str, claim: bytes | None = None, timeout: float | None = None
+        self,
+        *,
+        account: str,
+        scope: str,
+        accounts_max: int | None = None,
+        claim: bytes | None = None,
+        timeout: float | None = None,
     ) -> admin.CreateScopedAccessKeyResponse:
-        """Creates an operator's access key with the scope `read`, `backup` or `daily`."""
-        request = admin.CreateScopedAccessKeyRequest(account=account, scope=scope, claim=binary("claim", claim))
+        """Creates an operator's access key with the scope `read`, `backup`, `daily` or `accounts`."""
+        request = admin.CreateScopedAccessKeyRequest(
+            account=account, scope=scope, accounts_max=accounts_max, claim=binary("claim", claim)
+        )
         return await self._call(_CREATE_SCOPED_ACCESS_KEY, request, timeout)
 
     async def deactivate_access_key(
@@ -1553,8 +1571,83 @@ class Operations(Calls):
         request = custody.SubmitApprovalsRequest(approval_request_id=approval_request_id, signatures=listed(signatures))
         return await self._call(_SUBMIT_APPROVALS, request, timeout)
 
+    async def create_account(
+        self,
+        *,
+        name: str,
+        account: str | None = None,
+        trust_policy: str | None = None,
+        role_name: str | None = None,
+        claim: bytes | None = None,
+        timeout: float | None = None,
+    ) -> admin.CreateAccountResponse:
+        """Opens an account with its first administrator. Repeating it changes nothing, and returns no secret."""
+        request = admin.CreateAccountRequest(
+            name=name, account=account, trust_policy=trust_policy, role_name=role_name, claim=binary("claim", claim)
+        )
+        return await self._call(_CREATE_ACCOUNT, request, timeout)
+
+    async def name_account(self, *, account: str, name: str, timeout: float | None = None) -> admin.NameAccountResponse:
+        """Gives an account without a name its permanent name."""
+        request = admin.NameAccountRequest(account=account, name=name)
+        return await self._call(_NAME_ACCOUNT, request, timeout)
+
+    async def list_accounts(
+        self,
+        *,
+        name: str | None = None,
+        creator: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> admin.ListAccountsResponse:
+        """Lists the accounts with their names, states, creators, usage and quotas (paginated)."""
+        request = admin.ListAccountsRequest(name=name, creator=creator, limit=limit, marker=marker)
+        return await self._call(_LIST_ACCOUNTS, request, timeout)
+
+    async def list_account_dependents(
+        self, *, account: str, marker: bytes | None = None, timeout: float | None = None
+    ) -> admin.ListAccountDependentsResponse:
+        """Lists the other accounts, services and regions that depend on an account's keys and roles (paginated)."""
+        request = admin.ListAccountDependentsRequest(account=account, marker=binary("marker", marker))
+        return await self._call(_LIST_ACCOUNT_DEPENDENTS, request, timeout)
+
+    async def suspend_account(self, *, account: str, timeout: float | None = None) -> admin.SuspendAccountResponse:
+        """Stops an account's calls, and all use of its keys in this region. On return, every node enforces that."""
+        request = admin.SuspendAccountRequest(account=account)
+        return await self._call(_SUSPEND_ACCOUNT, request, timeout)
+
+    async def resume_accounts(
+        self, *, accounts: Sequence[str], timeout: float | None = None
+    ) -> admin.ResumeAccountsResponse:
+        """Ends the suspensions of accounts, and cancels their closures."""
+        request = admin.ResumeAccountsRequest(accounts=listed(accounts))
+        return await self._call(_RESUME_ACCOUNTS, request, timeout)
+
+    async def close_account(
+        self, *, account: str, pending_window_in_days: int | None = None, timeout: float | None = None
+    ) -> admin.CloseAccountResponse:
+        """Suspends an account, and erases its keys and identities after a waiting period."""
+        request = admin.CloseAccountRequest(account=account, pending_window_in_days=pending_window_in_days)
+        return await self._call(_CLOSE_ACCOUNT, request, timeout)
+
+    async def get_guardrail(self, *, timeout: float | None = None) -> admin.GetGuardrailResponse:
+        """Returns the region's guardrail."""
+        request = admin.GetGuardrailRequest()
+        return await self._call(_GET_GUARDRAIL, request, timeout)
+
+    async def set_guardrail(self, *, policy: str, timeout: float | None = None) -> admin.SetGuardrailResponse:
+        """Replaces or removes the policy of Deny statements that applies to all accounts."""
+        request = admin.SetGuardrailRequest(policy=policy)
+        return await self._call(_SET_GUARDRAIL, request, timeout)
+
+    async def reset_key_policy(self, *, key_id: str, timeout: float | None = None) -> admin.ResetKeyPolicyResponse:
+        """Gives a key of any account the default policy, so that its account can manage it again."""
+        request = admin.ResetKeyPolicyRequest(key_id=key_id)
+        return await self._call(_RESET_KEY_POLICY, request, timeout)
+
     async def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
-        """Returns an account's usage of keys and bytes, and its quota."""
+        """Returns an account's name, state, usage and quota, and the evidence of its erasure."""
         request = admin.DescribeAccountRequest(account=account)
         return await self._call(_DESCRIBE_ACCOUNT, request, timeout)
 

@@ -1515,11 +1515,19 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def create_scoped_access_key(
-        self, *, account: str, scope: str, claim: bytes | None = None, timeout: float | None = None
+        self,
+        *,
+        account: str,
+        scope: str,
+        accounts_max: int | None = None,
+        claim: bytes | None = None,
+        timeout: float | None = None,
     ) -> admin.CreateScopedAccessKeyResponse:
-        """Creates an operator's access key with the scope `read`, `backup` or `daily`."""
+        """Creates an operator's access key with the scope `read`, `backup`, `daily` or `accounts`."""
         return self._run(
-            lambda client: client.create_scoped_access_key(account=account, scope=scope, claim=claim, timeout=timeout),
+            lambda client: client.create_scoped_access_key(
+                account=account, scope=scope, accounts_max=accounts_max, claim=claim, timeout=timeout
+            ),
             timeout,
         )
 
@@ -1577,8 +1585,86 @@ class SyncOperations(BlockingMethods[Operations]):
             timeout,
         )
 
+    def create_account(
+        self,
+        *,
+        name: str,
+        account: str | None = None,
+        trust_policy: str | None = None,
+        role_name: str | None = None,
+        claim: bytes | None = None,
+        timeout: float | None = None,
+    ) -> admin.CreateAccountResponse:
+        """Opens an account with its first administrator. Repeating it changes nothing, and returns no secret."""
+        return self._run(
+            lambda client: client.create_account(
+                name=name, account=account, trust_policy=trust_policy, role_name=role_name, claim=claim, timeout=timeout
+            ),
+            timeout,
+        )
+
+    def name_account(self, *, account: str, name: str, timeout: float | None = None) -> admin.NameAccountResponse:
+        """Gives an account without a name its permanent name."""
+        return self._run(lambda client: client.name_account(account=account, name=name, timeout=timeout), timeout)
+
+    def list_accounts(
+        self,
+        *,
+        name: str | None = None,
+        creator: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> admin.ListAccountsResponse:
+        """Lists the accounts with their names, states, creators, usage and quotas (paginated)."""
+        return self._run(
+            lambda client: client.list_accounts(
+                name=name, creator=creator, limit=limit, marker=marker, timeout=timeout
+            ),
+            timeout,
+        )
+
+    def list_account_dependents(
+        self, *, account: str, marker: bytes | None = None, timeout: float | None = None
+    ) -> admin.ListAccountDependentsResponse:
+        """Lists the other accounts, services and regions that depend on an account's keys and roles (paginated)."""
+        return self._run(
+            lambda client: client.list_account_dependents(account=account, marker=marker, timeout=timeout), timeout
+        )
+
+    def suspend_account(self, *, account: str, timeout: float | None = None) -> admin.SuspendAccountResponse:
+        """Stops an account's calls, and all use of its keys in this region. On return, every node enforces that."""
+        return self._run(lambda client: client.suspend_account(account=account, timeout=timeout), timeout)
+
+    def resume_accounts(self, *, accounts: Sequence[str], timeout: float | None = None) -> admin.ResumeAccountsResponse:
+        """Ends the suspensions of accounts, and cancels their closures."""
+        return self._run(lambda client: client.resume_accounts(accounts=accounts, timeout=timeout), timeout)
+
+    def close_account(
+        self, *, account: str, pending_window_in_days: int | None = None, timeout: float | None = None
+    ) -> admin.CloseAccountResponse:
+        """Suspends an account, and erases its keys and identities after a waiting period."""
+        return self._run(
+            lambda client: client.close_account(
+                account=account, pending_window_in_days=pending_window_in_days, timeout=timeout
+            ),
+            timeout,
+        )
+
+    def get_guardrail(self, *, timeout: float | None = None) -> admin.GetGuardrailResponse:
+        """Returns the region's guardrail."""
+        return self._run(lambda client: client.get_guardrail(timeout=timeout), timeout)
+
+    def set_guardrail(self, *, policy: str, timeout: float | None = None) -> admin.SetGuardrailResponse:
+        """Replaces or removes the policy of Deny statements that applies to all accounts."""
+        return self._run(lambda client: client.set_guardrail(policy=policy, timeout=timeout), timeout)
+
+    def reset_key_policy(self, *, key_id: str, timeout: float | None = None) -> admin.ResetKeyPolicyResponse:
+        """Gives a key of any account the default policy, so that its account can manage it again."""
+        return self._run(lambda client: client.reset_key_policy(key_id=key_id, timeout=timeout), timeout)
+
     def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
-        """Returns an account's usage of keys and bytes, and its quota."""
+        """Returns an account's name, state, usage and quota, and the evidence of its erasure."""
         return self._run(lambda client: client.describe_account(account=account, timeout=timeout), timeout)
 
     def set_account_quota(

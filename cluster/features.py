@@ -129,6 +129,7 @@ UNAMBIGUOUS_CONTEXTS: Final = Feature(7, fix="the denial of grants whose encrypt
 REGISTERED_ISSUERS: Final = Feature(7, fix="rejection of a Deny with a mistyped issuer")
 RECOVERY_AS_ROLLBACK: Final = Feature(7)
 NODE_LISTS: Final = Feature(7)
+ACCOUNTS: Final = Feature(7)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

@@ -2,7 +2,8 @@
 
 The decision follows from the key policy, the caller's policies and grants (`cluster/policies/deciding.py`). Both sides
 call `authorise_on_key` for a key and `authorise_on` for any other resource, so they reach the same decision.
-`is_root_by_default` is a fast path for the most common case: an account's root under the default key policy.
+`is_root_by_default` is a fast path for the most common case: an account's root under the default key policy. It
+must not be taken if the region has a guardrail.
 
 A version 1 region needs no special rules, because every caller there is its account's root, and every key has the
 default policy or an equivalent one.
@@ -17,6 +18,7 @@ from keycluster.cluster.authorisation.denials import denial, precedes_resource_p
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, Reason
+from keycluster.cluster.schema.accounts.records import suspended_source
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
@@ -130,6 +132,19 @@ def check_credential(state: StateReader, caller: Caller, now: ClusterTime, versi
         raise UnrecognizedClientException("The security token included in the request is invalid.")
     check_end(access_key, now)
     return access_key
+
+
+def check_active(state: StateReader, access_key: AccessKeyRecord, *, is_operators: bool) -> None:
+    """Raises AccessDeniedException if a suspension stops the access key. `is_operators` describes the operation.
+
+    Account rule A3: operators keep their operations. Otherwise suspending their own account would lock them out.
+    """
+    if access_key.scope or (access_key.operator and is_operators):
+        return
+    if (suspended := suspended_source(state, access_key)) == access_key.account:
+        raise AccessDeniedException(f"Account {suspended} is suspended or closed. Ask the region's operator.")
+    if suspended is not None:  # The session's own account reads this in its trail.
+        raise AccessDeniedException("The credentials that started this session can't be used at present")
 
 
 def check_confirmed(region: RegionRecord, access_key: AccessKeyRecord | None) -> None:

@@ -1,13 +1,15 @@
 """Turns decisions into errors. It is the only module that words a denial, and so hides all other accounts' resources.
 
 The cause of a denial depends on the resource: whether it exists, its policy and, through the caller's own conditions,
-its tags. Only callers of the resource's account are told the cause (security.md, 10).
+its tags. Only callers of the resource's account are told the cause (security.md, 10). The same
+holds for a suspension and for the guardrail.
 """
 
 from typing import Final
 
 from keycluster.cluster import features
 from keycluster.cluster.policies import AccessRequest, Decision, PolicyKind, Reason
+from keycluster.cluster.policies.decision import LimitKind
 from keycluster.cluster.policies.explaining import refusal
 from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import AccessDeniedException
@@ -46,7 +48,8 @@ def _worded(request: AccessRequest, decision: Decision) -> AccessDeniedException
 
 def precedes_resource_policy(decision: Decision) -> bool:
     """Whether the caller's own policies denied the request before the resource's policy could allow or deny it."""
-    return decision.kind is PolicyKind.IDENTITY or decision.reason in _BARRED
+    is_own = decision.kind is PolicyKind.IDENTITY and decision.limit is not LimitKind.GUARDRAIL
+    return is_own or decision.reason in _BARRED
 
 
 def _cause(request: AccessRequest, decision: Decision, *, is_trusted: bool) -> Denial | None:
@@ -58,7 +61,7 @@ def _cause(request: AccessRequest, decision: Decision, *, is_trusted: bool) -> D
         kind = PolicyKind.IDENTITY
     elif decision.reason is Reason.NO_RESOURCE_POLICY:
         kind = PolicyKind.TRUST if request.action.startswith("sts:") else PolicyKind.KEY
-    is_callers = is_early or kind is PolicyKind.IDENTITY or decision.limit is not None
+    is_callers = is_early or kind is PolicyKind.IDENTITY or decision.limit not in (None, LimitKind.GUARDRAIL)
     return Denial(
         caller if is_callers else request.account,
         request.action,

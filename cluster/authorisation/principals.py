@@ -35,7 +35,8 @@ from keycluster.cluster.policies import (
     user,
 )
 from keycluster.cluster.policies.budget import Budget, OverBudget
-from keycluster.cluster.policies.deciding import Limit
+from keycluster.cluster.policies.condition_keys import SUSPENSION
+from keycluster.cluster.policies.deciding import Limit, guardrail_denial
 from keycluster.cluster.policies.decision import LimitKind
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, WebIdentity
 from keycluster.cluster.schema.iam.identities import RoleRecord, Tags, UserRecord, owner_of, role_arn, user_arn
@@ -67,6 +68,11 @@ class Subject:
     """The reason why every request is denied, if some of the policies can't be evaluated. They may contain a Deny."""
     has_session_token: bool = False
     """Whether the credentials came from GetSessionToken."""
+    guardrail: Policy | None = None
+
+    def under(self, guardrail: Policy | None) -> "Subject":
+        """Returns the subject of a tenant's call in a region with this guardrail."""
+        return self if guardrail is self.guardrail else replace(self, guardrail=guardrail)
 
     def request(self, action: str, resource: str, account: str, context: Context) -> AccessRequest:
         """Returns a request by this principal. Its tags are added to the condition values of `context`."""
@@ -78,6 +84,8 @@ class Subject:
         self, question: AccessRequest, resource_policy: Policy | None, grant: Callable[[], str] | None = None
     ) -> Decision:
         """Decides a request that `request` returned. The arguments are those of `policies.decide`."""
+        if any(question.context(SUSPENSION, account) for account in sorted({question.account, self.principal.account})):
+            return Decision(False, Reason.SUSPENDED)
         if self.barred is not None:
             return Decision(False, self.barred)
         if self.has_session_token and question.action.startswith("iam:"):
@@ -89,7 +97,7 @@ class Subject:
             )
             question = replace(question, context=partial(_unambiguous, question.context, binds_context))
         try:
-            return decide(
+            return self.guardrail_denial(question) or decide(
                 question,
                 self.budget.for_decision(),
                 resource_policy=resource_policy,
@@ -99,6 +107,12 @@ class Subject:
             )
         except _Ambiguous as ambiguous:
             return Decision(False, ambiguous.reason)
+
+    def guardrail_denial(self, question: AccessRequest) -> Decision | None:
+        """The guardrail has its own meter, so that it and an account's policies can't use up each other's steps."""
+        if self.guardrail is None:
+            return None
+        return guardrail_denial(question, self.guardrail, self.budget.for_decision())
 
 
 class _Ambiguous(Exception):

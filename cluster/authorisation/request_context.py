@@ -19,8 +19,10 @@ from keycluster.cluster.policies.condition_keys import (
     ORGANISATION_ID,
     ORGANISATION_PATH,
     SESSION_CLAIMS,
+    SUSPENSION,
     UNUSED_DAYS,
 )
+from keycluster.cluster.schema.accounts.records import is_suspended
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, WebIdentity, load_access_key
@@ -100,7 +102,7 @@ class ContextLoader:
         self, accounts: Iterable[str], key_id: str = "", *, of_request: Values = NO_VALUES, of_key: Values = NO_VALUES
     ) -> Context:
         """`accounts` are the principal's and the resource's. `key_id` is needed if the action may retire a key."""
-        needed = [(name, account) for account in accounts for name in (ORGANISATION_ID, ORGANISATION_PATH)]
+        needed = [(name, account) for account in accounts for name in (ORGANISATION_ID, ORGANISATION_PATH, SUSPENSION)]
         needed += [(name, "") for name in (*FACTS_OF_TOKEN, MFA_PRESENT)]
         if key_id:
             needed.append((UNUSED_DAYS, key_id))
@@ -126,6 +128,11 @@ def _organisation_id(sender: Sender, account: str) -> tuple[str, ...]:
 def _organisation_path(sender: Sender, account: str) -> tuple[str, ...]:
     membership = load_membership(sender.state, AccountId(account))
     return () if membership is None else (membership.full_path,)
+
+
+def _suspension(sender: Sender, account: str) -> tuple[str, ...]:
+    """Account rule A3: replication continues, so an internal command sees no suspension."""
+    return ("true",) if not sender.caller.is_region and is_suspended(sender.state, account) else ()
 
 
 def _unused_days(sender: Sender, key_id: str) -> tuple[str, ...]:
@@ -167,6 +174,7 @@ FACTS_OF_TOKEN: Final = ("aws:FederatedProvider", *(key.name for key in SESSION_
 _OF_STATE: Final[dict[str, Callable[[Sender, str], tuple[str, ...]]]] = {
     ORGANISATION_ID: _organisation_id,
     ORGANISATION_PATH: _organisation_path,
+    SUSPENSION: _suspension,
     UNUSED_DAYS: _unused_days,
     "aws:FederatedProvider": _federated_provider,
     MFA_PRESENT: _mfa_present,

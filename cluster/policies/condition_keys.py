@@ -29,6 +29,8 @@ ORGANISATION_ID: Final = "organisation:id"
 ORGANISATION_PATH: Final = "organisation:path"
 """The names under which a `Context` gives an account's organisation and its path there. The suffix is the account."""
 
+SUSPENSION: Final = "account:suspension"
+"""The name under which a `Context` has a value if an account is suspended. The suffix is the account."""
 
 UNUSED_DAYS: Final = "key:unused days"
 """The name under which a `Context` gives the whole days since a key's last use. The suffix is the key's id."""

@@ -129,6 +129,15 @@ def decide(
     return verdict
 
 
+def guardrail_denial(question: AccessRequest, guardrail: Policy, meter: Meter) -> Decision | None:
+    """Returns the decision of the guardrail's first matching Deny, or None if it has no objection."""
+    try:
+        denied = _identity_denial(question, [guardrail.rules(question.action, meter)], meter)
+    except OverBudget:
+        denied = _OVER_BUDGET
+    return None if denied is None else replace(denied, limit=LimitKind.GUARDRAIL)
+
+
 def _needs_repair(question: AccessRequest, policy: Policy, meter: Meter) -> bool:
     """Whether the caller is the root of the key's account, and the policy's PutKeyPolicy rules are too costly."""
     principal = question.principal

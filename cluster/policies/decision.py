@@ -28,6 +28,7 @@ class Reason(Enum):
         "a policy tests a name that the encryption context has several values for, under names that differ only in case"
     )
     NOT_FOR_IAM = "credentials from GetSessionToken can't call IAM"
+    SUSPENDED = "the account is suspended"
 
 
 class LimitKind(Enum):
@@ -35,6 +36,8 @@ class LimitKind(Enum):
 
     BOUNDARY = "permissions boundary"
     SESSION = "session policy"
+    GUARDRAIL = "guardrail"
+    """It has only Deny statements, and isn't among a subject's limits, each of which must allow a request."""
 
 
 class Decision(Struct, frozen=True, gc=False):
@@ -52,4 +55,4 @@ class Decision(Struct, frozen=True, gc=False):
     grant: str = ""
     """The id of the grant that allows the request, if one does."""
     limit: LimitKind | None = None
-    """Set if a permissions boundary or a session policy denied the request, explicitly or by not allowing it."""
+    """Set if a permissions boundary, a session policy or the guardrail denied the request, explicitly or implicitly."""

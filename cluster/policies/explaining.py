@@ -25,6 +25,7 @@ _BARRED: Final = (
     Reason.NOT_FOR_IAM,
     Reason.AMBIGUOUS_TAG,
     Reason.AMBIGUOUS_CONTEXT,
+    Reason.SUSPENDED,
 )
 """The denials that no statement decides. AWS has no messages for them."""
 
@@ -51,8 +52,9 @@ def _cause(question: AccessRequest, verdict: Decision) -> str:
         policy = _DENIES[verdict.kind] if verdict.limit is None else f"a {verdict.limit.value}"
         return f"with an explicit deny in {policy}"
     if verdict.reason is Reason.OVER_BUDGET:
+        needs = "the policies need" if verdict.limit is None else "the guardrail needs"
         return (
-            f"because the policies need more than {question.steps_max:,} steps to decide this request. Send fewer or "
+            f"because {needs} more than {question.steps_max:,} steps to decide this request. Send fewer or "
             "shorter values (encryption context, tags), or simplify the policies"
         )
     missing = "identity-based policy" if verdict.reason is Reason.NO_IDENTITY_POLICY else "resource-based policy"

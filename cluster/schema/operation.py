@@ -50,6 +50,8 @@ class Scope(StrEnum):
     BACKUP = "backup"
     DAILY = "daily"
     """Everyday work and revocations: every operator operation that doesn't affect custody."""
+    ACCOUNTS = "accounts"
+    """Creates a limited number of accounts without approvals, and lists and suspends accounts."""
     ALL = "all"
 
 
@@ -152,9 +154,12 @@ def native_operation(
 
 
 def operator_operation(
-    name: str, summary: str, *, custody: bool, scopes: tuple[Scope, ...], shown: tuple[str, ...]
+    name: str, summary: str, *, custody: bool, scopes: tuple[Scope, ...], shown: tuple[str, ...], is_daily: bool = True
 ) -> Operation:
-    """Describes an operation that needs an operator's access key. The scope `daily` has all without `custody`."""
-    scopes = scopes if custody else (*scopes, Scope.DAILY)
+    """Describes an operation that needs an operator's access key.
+
+    The scope `daily` has all without `custody`. Clear `is_daily` for a read of accounts' policies or grants.
+    """
+    scopes = (*scopes, Scope.DAILY) if is_daily and not custody else scopes
     operation = native_operation(name, summary, action=f"keycluster:{name}", scopes=scopes)
     return replace(operation, plane=Plane.OPERATOR, shown=shown, custody=custody)

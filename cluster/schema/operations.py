@@ -10,6 +10,8 @@ Sources: the API references of AWS KMS, AWS IAM (2010-05-08) and AWS STS (2011-0
 from typing import Final
 
 from keycluster.cluster.invariant import require
+from keycluster.cluster.schema.accounts import guardrail
+from keycluster.cluster.schema.accounts import lifecycle as account_lifecycle
 from keycluster.cluster.schema.audit import digests, journal, lookup, spools, usage, verification
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.iam import (
@@ -114,6 +116,8 @@ DECLARATIONS: Final = (
     *members.DECLARATIONS,
     *region_access_keys.DECLARATIONS,
     *custody.DECLARATIONS,
+    *account_lifecycle.DECLARATIONS,
+    *guardrail.DECLARATIONS,
     *quotas.DECLARATIONS,
     *clock.DECLARATIONS,
     *backups.DECLARATIONS,

@@ -30,7 +30,7 @@ class Table(IntEnum):
     KEYS = 3  # key id
     ACCOUNT_KEYS = 4  # account 12 ‖ key id; the row is empty. The order of ListKeys.
     ALIASES = 5  # account 12 ‖ alias name. The order of ListAliases.
-    DUE = 6  # DueKind u8 ‖ time u64 ‖ key id; the row is empty. The schedule of maintenance, soonest first.
+    DUE = 6  # DueKind u8 ‖ time u64 ‖ key id or account; the row is empty. The schedule of maintenance.
     REQUESTS = 7  # principal hash 16 ‖ request id 16
     REQUEST_ORDER = 8  # principal hash 16 ‖ sequence u64. The order in which a principal's stored outcomes expire.
     PRINCIPALS = 9  # principal hash 16
@@ -94,7 +94,7 @@ class Table(IntEnum):
     APPROVAL_REQUESTS = 63  # log index u64
     CUSTODY_CHANGES = 64  # the event's name in the audit trail
     TIME_CORRECTION = 106  # empty: there is at most one row. It is in `region/clock.py`, from version 4 on.
-    WAITING_PERIODS = 107  # key id ‖ date u64. Defined in `waiting_periods.py`, from version 4 on.
+    WAITING_PERIODS = 107  # key id or account ‖ date u64. Defined in `waiting_periods.py`, from version 4 on.
     MANAGED_POLICIES = 70  # account 12 ‖ name in lower case. Tables 70 to 74: `managed_policies.py`, from version 3 on.
     POLICY_DOCUMENTS = 71  # account 12 ‖ name in lower case. The default version, which is all that decisions read.
     POLICY_VERSIONS = 72  # account 12 ‖ policy's unique id ‖ version number u32
@@ -111,6 +111,11 @@ class Table(IntEnum):
     DELETED_PROVIDERS = 93  # account 12 ‖ URL; the row is empty. The account accepts none of this issuer's tokens.
     LINKS = 96  # the other region's name. Defined in `links.py`, from version 3 on.
     COMPARISONS = 97  # the other region's name. Defined in `comparisons.py`, from version 5 on.
+    ACCOUNT_NAMES = 108  # name. Tables 108 to 112 are defined in `accounts/`, from version 7 on.
+    ROOT_KEYS = 109  # account 12 ‖ access key id; the row is empty. A root's access keys, except operators'.
+    SUSPENSIONS = 110  # account 12
+    ACCOUNT_SWEEPS = 111  # account 12 ‖ log index u64
+    GUARDRAIL = 112  # empty: there is at most one row.
 
 
 class Record(Struct, frozen=True, array_like=True, gc=False):

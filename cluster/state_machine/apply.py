@@ -10,7 +10,7 @@ propagates to the store, which rolls back the batch. Then the command becomes vo
 A caller's command is applied in these steps:
 
 1. Its stamp advances the clock.
-2. The caller's access key, and the user or role that owns it, are looked up again (security.md, 7).
+2. The caller's access key, the user or role that owns it, and its account are looked up again (security.md, 7).
 3. A retry with the same credential gets the outcome of the first attempt. One with a secret is authorised again.
 4. A command that was in flight for too long is rejected.
 5. A command that affects custody needs the approval of the region's quorum, if there is one (`custody/gate.py`).
@@ -23,7 +23,12 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster import features
-from keycluster.cluster.authorisation.authorise import authorise_operator, check_confirmed, check_credential
+from keycluster.cluster.authorisation.authorise import (
+    authorise_operator,
+    check_active,
+    check_confirmed,
+    check_credential,
+)
 from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.invariant import require
 from keycluster.cluster.raft.messages import (
@@ -143,6 +148,8 @@ def _carry_out_callers(committed: _Committed) -> Outcome:
     access_key = None if has_token else check_credential(state, command.caller, committed.clock.time, committed.version)
     if committed.region is not None:
         check_confirmed(committed.region, access_key)
+    if access_key is not None:
+        check_active(state, access_key, is_operators=COMMANDS[type(command.body)].sent_by is SentBy.OPERATOR)
     if not is_remembered(command):
         check_age(command, now)
         return _judge(committed, access_key)

@@ -5,6 +5,7 @@ from typing import Final
 from keycluster.cluster.schema.declaration import handler_table
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.region.founding import FoundRegion
+from keycluster.cluster.state_machine.accounts import erasure, guardrail, opening, suspension
 from keycluster.cluster.state_machine.audit import digests, journal, spools
 from keycluster.cluster.state_machine.iam import access_keys as iam_access_keys
 from keycluster.cluster.state_machine.iam import (
@@ -87,6 +88,10 @@ HANDLERS: Final = handler_table(
     members.HANDLERS,
     region_access_keys.HANDLERS,
     custody.HANDLERS,
+    opening.HANDLERS,
+    suspension.HANDLERS,
+    erasure.HANDLERS,
+    guardrail.HANDLERS,
     quotas.HANDLERS,
     clock.HANDLERS,
     time_correction.HANDLERS,

@@ -16,6 +16,7 @@ from keycluster.cluster.authorisation.authorise import (
     is_root_by_default,
 )
 from keycluster.cluster.authorisation.grants import allowing_grant, given_by, grantee_in, use
+from keycluster.cluster.authorisation.guardrail import guardrail_of
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principals import Subject, subject_of
 from keycluster.cluster.authorisation.request_context import (
@@ -122,7 +123,7 @@ class Transition:
             found = None if access_key is None else subject_of(self.state, partition, access_key, self.budget)
             if found is None:
                 raise InvariantBroken(f"{self.caller.principal} was authenticated, and nobody knows its rights")
-            self.known_subject = found
+            self.known_subject = found.under(guardrail_of(self.state, self.region))
         return self.known_subject
 
     def key_context(self, key: KeyRecord, further: Values = NO_VALUES) -> Context:
@@ -143,7 +144,7 @@ class Transition:
                 self.authorise_on("*", further)
             return
         self.authorised.append(self.arn(key))
-        if not is_root_by_default(self.caller, key):
+        if self.region.has_guardrail or not is_root_by_default(self.caller, key):
             policy = policy_of(key, self.region.partition, self.budget)
             context = self.key_context(key)
             wanted = given_by(self.body) if isinstance(self.body, CreateGrant) else use(action)
@@ -202,7 +203,7 @@ class Transition:
             self.state.delete(table, row)
         for table, row in sorted(new - old):
             self.state.put(table, row, EMPTY_ROW)
-        self._track_periods(key.key_id, destruction_dates(replacing), destruction_dates(key))
+        self.track_periods(key.key_id, destruction_dates(replacing), destruction_dates(key))
         row, before = encode_record(key), 0 if replacing is None else in_blocks(encode_record(replacing))
         self.state.put(Table.KEYS, key_row(key.key_id), row)
         self.changed = self.arn(key)
@@ -223,13 +224,13 @@ class Transition:
         """Deletes the key's row, which holds all its key tokens, its index rows, and the record of its last use."""
         for table, row in sorted(_index_rows(key)):
             self.state.delete(table, row)
-        self._track_periods(key.key_id, destruction_dates(key), set())
+        self.track_periods(key.key_id, destruction_dates(key), set())
         self.state.delete(Table.KEYS, key_row(key.key_id))
         self.state.delete(Table.KEY_USES, key_row(key.key_id))
         self.changed = self.arn(key)
         self._count(key, keys=-1, growth=-in_blocks(encode_record(key)))
 
-    def _track_periods(self, key_id: KeyId, old: set[ClusterTime], new: set[ClusterTime]) -> None:
+    def track_periods(self, key_id: KeyId, old: set[ClusterTime], new: set[ClusterTime]) -> None:
         """Starts a waiting period for each new destruction date, and ends those of the dates that are gone."""
         if not self.clock.is_correctable:
             return

@@ -222,7 +222,7 @@ class Dispatch:
             raise KeyUnavailableException(NOT_READY)
         return credential if credential is not None and credential.record.active else None
 
-    def begin(
+    def begin(  # noqa: PLR0912  # Further calls would slow every request down.
         self,
         routes: Mapping[str, Route],
         operation: str,
@@ -254,6 +254,8 @@ class Dispatch:
             if self._room.is_tight:
                 self._check_room(route, caller)
             request = route.decode(content)
+            if serving and caller.access_key_id not in self._context.authoriser.active:
+                self._check_account(caller, route)
             if route.is_inline:
                 if not serving:
                     return CallResult(number, operation, caller, None, route.unavailable(NOT_SERVING_TEXT), request)
@@ -398,7 +400,7 @@ class Dispatch:
 
     def _use_now(self, waiting: PendingRequest) -> msgspec.Struct:
         self._check_serving(waiting)
-        self._current(waiting.caller)
+        self._current(waiting)
         return self._carry_out(waiting)
 
     def _retry_handler(self, waiting: PendingRequest, terms: RequestOptions) -> Any:
@@ -423,7 +425,7 @@ class Dispatch:
         self._check_serving(waiting)
         seen = self._context.view.applied_index
         try:
-            self._current(waiting.caller)
+            self._current(waiting)
             return seen, self._carry_out(waiting), None
         except KmsError as refusal:  # "No such key" also reveals something about the state.
             return seen, None, refusal
@@ -504,7 +506,7 @@ class Dispatch:
         These bypass the scheduler, so that they get through when the node is overloaded.
         """
         route, caller, request = waiting.route, waiting.caller, waiting.request
-        authorise_operator(self._current(caller).record, route.operation.action)
+        authorise_operator(self._current(waiting).record, route.operation.action)
         params_hash = hash_parameters(route.name, request)
         call = OperatorCall(request, caller, terms.request_id or NO_REQUEST_ID, params_hash, terms.asked)
         response = cast(msgspec.Struct, await route.handler(call))
@@ -529,13 +531,22 @@ class Dispatch:
         if not self._context.consensus.may_serve():
             raise waiting.route.unavailable(NOT_SERVING_TEXT)
 
-    def _current(self, caller: Caller) -> Credential:
+    def _current(self, waiting: PendingRequest) -> Credential:
         """Looks up the caller's access key again, since it may have been revoked after the request arrived."""
+        caller = waiting.caller
         credential = self.credential(caller.access_key_id)
         if credential is None or credential.record.version != caller.credential_version:
             raise UnrecognizedClientException(NOT_ACTIVE_TEXT)
         self._check_identity(caller)
+        if caller.access_key_id not in self._context.authoriser.active:
+            self._check_account(caller, waiting.route)
         return credential
+
+    def _check_account(self, caller: Caller, route: Route) -> None:
+        """Raises AccessDeniedException if a suspension stops the caller. An identity token's role is checked later."""
+        credential = self._context.credential(caller.access_key_id) if caller.access_key_id else None
+        if credential is not None:
+            self._context.authoriser.check_account(credential.record, route.operation)
 
     def _check_identity(self, caller: Caller) -> None:
         """Raises KmsError if the caller's user or role was deleted, or its session is no longer valid."""

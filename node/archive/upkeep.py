@@ -9,7 +9,7 @@ import trio
 
 from keycluster.cluster.environment import Helpers, ObjectStore
 from keycluster.cluster.schema.region.archive import ArchiveChain, ArchivedSegment
-from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.node.archive import names
 from keycluster.node.archive.destination import ChainFault
 from keycluster.node.archive.reading import checked_head, read_part, read_segment
@@ -73,6 +73,16 @@ class ChainChecker:
             await self._helpers.compute(partial(checksum.update, content))
         if checksum.digest() != stored:
             raise BackupRefused("its checksum doesn't match")
+
+
+async def oldest_state(timeline: Timeline) -> LogIndex:
+    """Returns the earliest log index whose state any object may reveal. Raises `ObjectStoreFailed`.
+
+    Account rule A7: it lists the store, because one that ignores deletions still has an erased account's keys.
+    """
+    snapshots, segments = await timeline.snapshots(), await timeline.segments(count=1)
+    indexes = [*(one.snapshot.index for one in snapshots), *(one.first - 1 for one in segments)]
+    return LogIndex(min(indexes, default=0))
 
 
 async def prune(store: ObjectStore, timeline: Timeline, chain: ArchiveChain, *, before: ClusterTime) -> int:

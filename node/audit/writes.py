@@ -10,6 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
+from keycluster.cluster.schema.accounts.guardrail import ResetKeyPolicy
+from keycluster.cluster.schema.accounts.lifecycle import CloseAccount, CreateAccount
 from keycluster.cluster.schema.commands import Command, CommandBody
 from keycluster.cluster.schema.iam.issuers import issuer_details
 from keycluster.cluster.schema.operation import Operation, Plane
@@ -56,6 +58,9 @@ def shown_of_command(command: Command, response: bytes) -> dict[str, Any]:
     operation, shown = declared.operation, declared.details(command.body)
     if operation is not None and operation.plane is Plane.WRITE and response:
         return _public(operation, msgspec.msgpack.decode(response) or {}) | shown
+    if operation is not None and isinstance(command.body, CreateAccount | CloseAccount | ResetKeyPolicy):
+        fields = msgspec.msgpack.decode(response)
+        return {name: fields[name] for name in operation.shown if name in fields}
     if isinstance(command.body, RecoverAccessKey | RecoverQuorum):
         shown["NodeId"] = command.caller.source
     if isinstance(command.body, RecoverAccessKey) and command.body.deactivates_others:

@@ -51,6 +51,11 @@ def generate_access_key(entropy: Entropy, *, for_session: bool = False) -> Acces
     )
 
 
+def generate_account_id(entropy: Entropy) -> AccountId:
+    """Generates an id without a leading zero, which YAML and spreadsheets would drop."""
+    return AccountId(str(10**11 + int.from_bytes(entropy.random_bytes(16)) % (9 * 10**11)))
+
+
 def generate_unique_id(kind: IdentityKind, entropy: Entropy) -> str:
     """Generates the unique id of a new user or role."""
     return generate_id(kind.value, entropy)

@@ -11,6 +11,7 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster.schema.accounts.records import is_erased
 from keycluster.cluster.schema.commands import encode_command, region_caller
 from keycluster.cluster.schema.key_stores.records import ConnectionState, load_key_store, parse_hsm_deletion_row
 from keycluster.cluster.schema.key_stores.stores import ForgetHsmKeys
@@ -25,6 +26,8 @@ from keycluster.node.key_stores.sessions import KeyStoreSessions, NoHsmReady, No
 LOOK_EVERY_S: Final = 5.0
 AGAIN_AFTER_S: Final = 60.0
 """Retry delay for a store of which some or all HSMs didn't respond."""
+RECONNECT_AFTER_S: Final = 600.0
+"""The same for an erased account's store that isn't connected."""
 SCANNED: Final = 1_000
 AT_ONCE: Final = 32
 """Maximum keys in one batch of deletions for a store."""
@@ -74,8 +77,12 @@ class HsmDeletions:
 
     async def _delete_all(self, store_id: str, names: list[bytes]) -> None:
         store = load_key_store(self._consensus.view, store_id)
-        is_away = store is not None and store.state is not ConnectionState.CONNECTED
-        if is_away or self._left_alone.get(store_id, 0.0) > trio.current_time():
+        if self._left_alone.get(store_id, 0.0) > trio.current_time():
+            return
+        if store is not None and store.state is not ConnectionState.CONNECTED:
+            if store.state is not ConnectionState.CONNECTING and is_erased(self._consensus.view, store.account):
+                self._left_alone[store_id] = trio.current_time() + RECONNECT_AFTER_S
+                await self._forget(store_id, [])  # `apply` then connects the store, which its account can't.
             return
         self._left_alone.pop(store_id, None)
         for start in range(0, len(names), AT_ONCE):

@@ -12,6 +12,8 @@ from keycluster.cluster.wire import custody as custody_wire
 from keycluster.cluster.wire import hsm_clusters as hsm_wire
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.audit.record import IMPLIED_PARAMETERS, RESPONSE_FIELDS
+from keycluster.node.operations.handlers.accounts import dependents, descriptions, guardrail
+from keycluster.node.operations.handlers.accounts import lifecycle as account_lifecycle
 from keycluster.node.operations.handlers.audit import digests, lookup, spools, usage, verification
 from keycluster.node.operations.handlers.iam import (
     absent_resources,
@@ -130,6 +132,10 @@ OPERATOR_HANDLERS: Final = handler_table(
     members.OPERATOR_HANDLERS,
     region_access_keys.OPERATOR_HANDLERS,
     custody.OPERATOR_HANDLERS,
+    account_lifecycle.OPERATOR_HANDLERS,
+    descriptions.OPERATOR_HANDLERS,
+    dependents.OPERATOR_HANDLERS,
+    guardrail.OPERATOR_HANDLERS,
     quotas.OPERATOR_HANDLERS,
     clock.OPERATOR_HANDLERS,
     archive.OPERATOR_HANDLERS,

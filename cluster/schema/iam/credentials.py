@@ -57,6 +57,7 @@ class AccessKeyRecord(Record, frozen=True):
     scope: Annotated[str, Since(3)] = ""  # An operator's limited scope (`scopes.py`). `operator` is false with one.
     origin: Annotated[SessionOrigin | None, Since(3)] = None  # Set only for a session.
     has_terms: Annotated[bool, Since(5)] = False  # If set, the session must have a row of policies and tags.
+    accounts_left: Annotated[int, Since(7)] = 0  # With the scope `accounts`: how many more it may create.
 
     @property
     def has_reserve(self) -> bool:

@@ -75,7 +75,7 @@ class UpdateKeyDescription(Body, frozen=True, tag=6):
 
 
 class CompleteKeyDeletion(Body, frozen=True, tag=32):
-    """Internal: destroys a key after its waiting period. `deletion_at` is the deletion date that the proposer saw."""
+    """Internal: destroys a key after its own waiting period or its account's, which ended at `deletion_at`."""
 
     key_id: KeyId
     deletion_at: ClusterTime

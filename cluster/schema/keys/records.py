@@ -57,6 +57,7 @@ class DueKind(IntEnum):
     ROTATION = 2
     EXPIRY = 3  # Imported material expires.
     IMPORT_TOKEN = 4  # The key's oldest import token expires.
+    CLOSURE = 5  # An account is erased. Its id stands in the place of the key's.
 
 
 class BackingKey(Record, frozen=True):
@@ -225,6 +226,7 @@ class MultiRegion(Record, frozen=True):
     An entry stays until its region is readmitted, because a promotion can make older material current again."""
     lost_copy: Annotated[str, Since(5)] = ""
     """The region of the last related key, if that was lost or dropped and no operator has accepted a single copy."""
+    is_closing: Annotated[bool, Since(7)] = False  # Whether the closure of its account will delete the key.
 
     @property
     def is_primary(self) -> bool:

@@ -1,6 +1,7 @@
 """Decides when a key or imported material may be destroyed. No wall clock alone can (decisions/time.md).
 
-Each deletion date and expiry date has a row with the end of its period in running time.
+Each deletion date and expiry date has a row with the end of its period in running time. So has the date of an
+account's closure, with the account's id in the place of the key's.
 """
 
 from keycluster.cluster.schema.keys.records import DueKind, KeyRecord, due_prefix, key_row, parse_due_row
@@ -57,9 +58,9 @@ def wait_left_ns(state: StateReader, clock: ClockRecord, key_id: KeyId, date: Cl
 
 
 def due_destructions(state: StateReader, now: int, *, after: bytes = b"", limit: int) -> list[bytes]:
-    """Returns the rows of `Table.DUE` for the deletions, and then the expiries, whose date has come."""
+    """Returns the rows of `Table.DUE` for the deletions, expiries and closures whose date has come."""
     found: list[bytes] = []
-    for prefix in map(due_prefix, (DueKind.DELETION, DueKind.EXPIRY)):
+    for prefix in map(due_prefix, (DueKind.DELETION, DueKind.EXPIRY, DueKind.CLOSURE)):
         if after[:1] <= prefix:
             rows = state.scan(Table.DUE, prefix=prefix, after=max(after, prefix), limit=limit)
             found += (row for row, _ in rows if parse_due_row(row)[0] <= now)

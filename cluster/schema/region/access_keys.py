@@ -69,9 +69,12 @@ class CreateScopedAccessKey(Body, frozen=True, tag=164):
 
     access_key: NewAccessKey
     scope: str
+    accounts_max: Annotated[int, Since(features.ACCOUNTS.since)] = 0  # Set if and only if the scope is `accounts`.
 
     @property
     def values_since(self) -> int:
+        if self.scope == Scope.ACCOUNTS:
+            return features.ACCOUNTS.since
         return features.CUSTODY.since if self.scope == Scope.DAILY else self.since
 
 
@@ -111,7 +114,7 @@ DECLARATIONS: Final = (
         CreateScopedAccessKey,
         operator_operation(
             "CreateScopedAccessKey",
-            "Creates an operator's access key with the scope `read`, `backup` or `daily`.",
+            "Creates an operator's access key with the scope `read`, `backup`, `daily` or `accounts`.",
             custody=True,
             scopes=(),
             shown=("AccessKeyId", "Account", "Scope"),
@@ -119,7 +122,11 @@ DECLARATIONS: Final = (
         sent_by=SentBy.OPERATOR,
         grows=False,
         cost=size_only,
-        recorded={"account": lambda body: body.access_key.account, "scope": lambda body: body.scope},
+        recorded={
+            "account": lambda body: body.access_key.account,
+            "scope": lambda body: body.scope,
+            "accounts_max": lambda body: body.accounts_max or None,
+        },
         resources=(),
         details=lambda body: access_key_details(body.access_key) | {"Scope": body.scope},
         restore=AfterRestore(Effect.GRANTS, has_steps=False),

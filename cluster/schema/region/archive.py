@@ -1,6 +1,6 @@
 """The rows, commands and operations for the region's continuous archive (docs/internals/decisions/archive.md)."""
 
-from typing import Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
 
 from keycluster.cluster import features
 from keycluster.cluster.invariant import require
@@ -15,11 +15,14 @@ from keycluster.cluster.schema.declaration import (
     unaudited_internal,
     write,
 )
+from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.operation import operator_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import ClusterTime, KeyId, LogIndex, RunningTime
+from keycluster.cluster.versions import Since
 
+SNAPSHOT_EVERY_NS: Final = DAY
 _INDEX_BYTES: Final = 8
 
 
@@ -63,6 +66,7 @@ class ArchiveRecord(Record, frozen=True):
     chain: ArchiveChain | None = None
     time: ClusterTime = ClusterTime(0)  # When the chain last grew.
     prunes_from: RunningTime = RunningTime(0)  # Nothing is pruned before, because `keep_days` was lowered.
+    oldest: Annotated[LogIndex, Since(7)] = LogIndex(0)  # No object of the timeline shows an earlier state than this.
 
     @property
     def log_needed_above(self) -> LogIndex:
@@ -124,6 +128,16 @@ class RecordArchivedSegment(Body, frozen=True, tag=167):
     is_deferrable: ClassVar[bool] = True  # Otherwise each segment would cause another.
 
     segment: ArchivedSegment
+
+
+class RecordPruning(Body, frozen=True, tag=137):
+    """Internal: the leader has listed the timeline, and found no object that shows an earlier state than `oldest`."""
+
+    since: ClassVar[int] = features.ACCOUNTS.since
+    is_deferrable: ClassVar[bool] = True
+
+    epoch: LogIndex
+    oldest: LogIndex
 
 
 class ReleaseKeyMaterial(Body, frozen=True, tag=168):
@@ -226,6 +240,7 @@ DECLARATIONS: Final = (
         details=_configuration_details,
         restore=_NO_REPLAY,
     ),
+    unaudited_internal(RecordPruning, grows=False, cost=size_only),
     unaudited_internal(NoteFork, grows=False, cost=size_only),
     unaudited_internal(RecordArchivedSnapshot, grows=False, cost=size_only),
     unaudited_internal(RecordArchivedSegment, grows=False, cost=size_only),

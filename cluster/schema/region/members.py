@@ -211,7 +211,7 @@ DECLARATIONS: Final = (
             "ListNodes",
             "Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes.",
             action="keycluster:ListNodes",
-            scopes=(Scope.READ, Scope.BACKUP, Scope.DAILY),
+            scopes=(Scope.READ, Scope.BACKUP, Scope.DAILY, Scope.ACCOUNTS),
             clearances=0,
         ),
         recorded=(),

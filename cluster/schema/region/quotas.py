@@ -1,6 +1,6 @@
 """The rows, commands and operations for accounts' usage and quotas."""
 
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
@@ -16,17 +16,22 @@ from keycluster.cluster.schema.declaration import (
 )
 from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, account_row, load
-from keycluster.cluster.types import AccountId
+from keycluster.cluster.types import AccountId, ClusterTime
+from keycluster.cluster.versions import Since
 
 
 class AccountRecord(Record, frozen=True):
-    """An account's usage and quota. An account without this row has no keys and the default quota."""
+    """An account's usage, quota and name. From version 7 on, every account has this row."""
 
     keys: int = 0
     bytes_used: int = 0  # The bytes charged for its rows (`quotas.py`, `row_charges.py`).
     keys_max: int | None = None  # For all three limits, None means the default.
     aliases_max: int | None = None  # Per key.
     bytes_max: int | None = None
+    name: Annotated[str, Since(7)] = ""
+    created: Annotated[ClusterTime, Since(7)] = ClusterTime(0)  # For an older account, its oldest root key's time.
+    creator: Annotated[str, Since(7)] = ""  # The id of the access key that created it, if that is known.
+    opening: Annotated[bytes, Since(7)] = b""  # A hash of CreateAccount's parameters, which a repetition must match.
 
 
 def load_account(state: StateReader, account: AccountId) -> AccountRecord:
@@ -54,7 +59,7 @@ DECLARATIONS: Final = (
     read(
         operator_operation(
             "DescribeAccount",
-            "Returns an account's usage of keys and bytes, and its quota.",
+            "Returns an account's name, state, usage and quota, and the evidence of its erasure.",
             custody=False,
             scopes=(Scope.READ,),
             shown=(),

@@ -44,6 +44,7 @@ class RegionRecord(Record, frozen=True):
     """The index and time of the latest NoteRollback, until a restore."""
     abandoned: Annotated[TimelineFork | None, Since(5)] = None
     """The timeline that the latest recovery left, with the last index that the region has or has warned of."""
+    has_guardrail: Annotated[bool, Since(7)] = False  # Whether the guardrail's row exists.
 
 
 def load_region(state: StateReader) -> RegionRecord | None:

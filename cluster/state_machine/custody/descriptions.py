@@ -9,12 +9,17 @@ from collections.abc import Callable
 from hashlib import sha256
 from typing import Any, Final
 
+from keycluster.cluster import features
 from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
+from keycluster.cluster.schema.accounts.guardrail import ResetKeyPolicy, SetGuardrail
+from keycluster.cluster.schema.accounts.lifecycle import CloseAccount, CreateAccount, ResumeAccounts
+from keycluster.cluster.schema.accounts.records import is_account, is_closed
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import handler_table
 from keycluster.cluster.schema.iam.issuers import RegisterIssuer, fingerprint
 from keycluster.cluster.schema.iam.organisations import AddAccountToOrganisation, RemoveAccountFromOrganisation
 from keycluster.cluster.schema.iam.services import RegisterService
+from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.schema.keys.take_back import TakeBackKey
 from keycluster.cluster.schema.multi_region.links import (
     AcceptRegionLink,
@@ -33,8 +38,11 @@ from keycluster.cluster.schema.region.clock import ConfirmTime
 from keycluster.cluster.schema.region.custody import RecoverQuorum, SetQuorum, officer_labels
 from keycluster.cluster.schema.region.members import AdmitMember, IssueJoinToken, RecoverRegion
 from keycluster.cluster.schema.region.public_address import SetPublicAddress
+from keycluster.cluster.schema.region.quotas import load_account
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.restore import ConfirmRestore, NoteRollback, RestoreRegion
 from keycluster.cluster.schema.replay.revocations import ReplayRevocation
+from keycluster.cluster.types import AccountId
 
 
 def describe(body: Body, state: StateReader) -> str:
@@ -47,13 +55,58 @@ def _quoted(value: object) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def _access_key(body: CreateAccessKey | RecoverAccessKey, _: StateReader) -> str:
+def _access_key(body: CreateAccessKey | RecoverAccessKey, state: StateReader) -> str:
     kind = (
         "an operator's access key with the scope all, which is also"
         if body.access_key.operator
         else "an access key that is"
     )
-    return f"create {kind} the root of account {body.access_key.account}"
+    return f"create {kind} the root of {_account(body.access_key.account, state)}"
+
+
+def _account(account: AccountId, state: StateReader) -> str:
+    """Says whose the account is. Otherwise routine onboarding would teach officers to approve a takeover.
+
+    It leaves out the number of keys: the description must stay the same until the approval is used.
+    """
+    if region_version(state) < features.ACCOUNTS.since:
+        return f"account {account}"
+    if not is_account(state, account):
+        return f"the new account {account}"
+    name = load_account(state, account).name
+    return f"the existing account {account}" + (f" ({_quoted(name)})" if name else "")
+
+
+def _scoped_access_key(body: CreateScopedAccessKey, _: StateReader) -> str:
+    text = f"create an operator's access key with the scope {body.scope} in account {body.access_key.account}"
+    if body.accounts_max:
+        return f"{text}. It can create {body.accounts_max:,} accounts without approval, and each can use public keys"
+    return text
+
+
+def _new_account(body: CreateAccount, _: StateReader) -> str:
+    text = f"create the account {_quoted(body.name)} with "
+    text += f"the id {body.account}, which policies may already name" if body.is_chosen else "a random id"
+    if body.role is None:
+        return f"{text}, and an access key for its root"
+    return f"{text}, and the administrator {_quoted(body.role.name)}, which trusts {_quoted(body.role.trust_policy)}"
+
+
+def _resumption(body: ResumeAccounts, state: StateReader) -> str:
+    named = (
+        _account(one, state) + (", cancelling its closure" if is_closed(state, one) else "") for one in body.accounts
+    )
+    return f"resume {'; '.join(named)}"
+
+
+def _guardrail(body: SetGuardrail, _: StateReader) -> str:
+    return "remove the guardrail" if body.policy is None else f"replace the guardrail with {_quoted(body.policy)}"
+
+
+def _policy_reset(body: ResetKeyPolicy, state: StateReader) -> str:
+    key = load_key(state, body.key_id)
+    owner = "" if key is None else f" of {_account(key.account, state)}"
+    return f"give key {_quoted(body.key_id)}{owner} the default policy, which lets its account's administrators use it"
 
 
 def _recovered_access_key(body: RecoverAccessKey, state: StateReader) -> str:
@@ -136,9 +189,14 @@ def _take_back(body: TakeBackKey, _: StateReader) -> str:
 _TABLE: Final[dict[type[Body], Callable[[Any, StateReader], str]]] = {
     CreateAccessKey: _access_key,
     RecoverAccessKey: _recovered_access_key,
-    CreateScopedAccessKey: lambda body, _: (
-        f"create an operator's access key with the scope {body.scope} in account {body.access_key.account}"
+    CreateScopedAccessKey: _scoped_access_key,
+    CreateAccount: _new_account,
+    ResumeAccounts: _resumption,
+    CloseAccount: lambda body, state: (
+        f"close {_account(body.account, state)}, and destroy all of its keys in {body.window_days} days"
     ),
+    SetGuardrail: _guardrail,
+    ResetKeyPolicy: _policy_reset,
     IssueJoinToken: lambda body, _: (
         f"issue a join token for a {body.role} in AZ {_quoted(body.az)}. Its holder gets all of the region's keys"
     ),

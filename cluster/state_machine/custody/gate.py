@@ -10,7 +10,10 @@ from typing import Final
 
 from keycluster.cluster import features
 from keycluster.cluster.crypto.approvals import request_id, shortfall
+from keycluster.cluster.schema.accounts.lifecycle import CreateAccount
+from keycluster.cluster.schema.accounts.records import account_named
 from keycluster.cluster.schema.commands import Command
+from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import Table, load, store
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey, CreateScopedAccessKey, RecoverAccessKey
@@ -60,6 +63,8 @@ def authorise(transition: Transition, command: Command) -> Permit | None:
     body, access_key = command.body, transition.access_key
     if not COMMANDS[type(body)].custody or body.only_revokes or transition.version < features.CUSTODY.since:
         return None
+    if isinstance(body, CreateAccount) and _is_routine(transition, body):
+        return None
     if access_key is not None and access_key.scope:  # C1: a daily key may call UpdateRegionLink, but only to revoke.
         raise AccessDeniedException(f"This access key has the scope {access_key.scope}, which can't affect custody")
     description = describe(body, transition.state)
@@ -76,6 +81,15 @@ def authorise(transition: Transition, command: Command) -> Permit | None:
     return Permit(description, row, request.approved_by)
 
 
+def _is_routine(transition: Transition, body: CreateAccount) -> bool:
+    """Account rule A2: the officers approved this when they approved the access key. A repetition changes nothing.
+
+    A chosen id isn't routine, because policies may already name it.
+    """
+    is_delegated = transition.access_key is not None and transition.access_key.scope == Scope.ACCOUNTS
+    return (is_delegated and not body.is_chosen) or account_named(transition.state, body.name) is not None
+
+
 def record(transition: Transition, command: Command, permit: Permit) -> None:
     """Uses up the approval of a command that has succeeded, and adds the command to the region's custody changes."""
     state, body, caller = transition.state, command.body, command.caller
@@ -84,6 +98,8 @@ def record(transition: Transition, command: Command, permit: Permit) -> None:
     summary = summary_of(permit.description)
     if isinstance(body, CreateAccessKey | CreateScopedAccessKey | RecoverAccessKey):
         summary += f": {body.access_key.access_key_id}"
+    if isinstance(body, CreateAccount):
+        summary += f": {body.account}"
     who = f"node {caller.source}" if caller.is_region else f"{caller.access_key_id} from {caller.source}"
     row = COMMANDS[type(body)].event.encode()
     history = load(state, Table.CUSTODY_CHANGES, row, CustodyHistory) or CustodyHistory()

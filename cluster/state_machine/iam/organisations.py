@@ -12,6 +12,7 @@ from keycluster.cluster.schema.iam.organisations import (
     load_membership,
 )
 from keycluster.cluster.schema.records import Table, account_row, store
+from keycluster.cluster.state_machine.accounts.register import check_not_closed
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import ConflictException, NotFoundException, ValidationException
@@ -20,6 +21,7 @@ from keycluster.cluster.wire.errors import ConflictException, NotFoundException,
 def add_account(transition: Transition, body: AddAccountToOrganisation) -> None:
     """Rejects a member of another organisation: a mistyped id must not cut an account off from its keys."""
     check_membership(body.account, body.organisation_id, body.path)
+    check_not_closed(transition.state, body.account)
     present = load_membership(transition.state, body.account)
     if present is not None and present.organisation_id != body.organisation_id:
         raise ConflictException(

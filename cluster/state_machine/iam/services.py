@@ -32,6 +32,7 @@ from keycluster.cluster.schema.keys.aliases import AliasRecord, alias_row
 from keycluster.cluster.schema.keys.records import KeyRecord, KeyState, RotationType, account_key_row, load_key
 from keycluster.cluster.schema.limits import check_length
 from keycluster.cluster.schema.records import EMPTY_ROW, Table, load, store
+from keycluster.cluster.state_machine.accounts.register import check_not_closed
 from keycluster.cluster.state_machine.iam.descriptions import role_description
 from keycluster.cluster.state_machine.iam.identities import (
     DESCRIPTION_CHARACTERS_MAX,
@@ -58,6 +59,7 @@ def register_service(transition: Transition, body: RegisterService) -> ServiceRe
         raise ValidationException("The command's name or account is malformed")
     if load_service(state, body.name) is not None:
         raise AlreadyExistsException(f"There is a service {body.name} already")
+    check_not_closed(transition.state, body.account)
     other = service_of(state, body.account)
     if other:
         raise AlreadyExistsException(f"Account {body.account} is that of {other}")

@@ -14,6 +14,7 @@ from msgspec import structs
 from keycluster.cluster import features
 from keycluster.cluster.authorisation.assuming import decide_on_role, values_of_assuming
 from keycluster.cluster.authorisation.denials import denial
+from keycluster.cluster.authorisation.guardrail import guardrail_of
 from keycluster.cluster.authorisation.principals import Subject, token_context
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Sender, Values, context_of
 from keycluster.cluster.policies import NOT_FOR_ROOTS, Context, as_service, web_identity
@@ -153,10 +154,14 @@ def assume_role_with_web_identity(
 
 
 def get_session_token(transition: Transition, body: GetSessionToken) -> sts.GetSessionTokenResponse:
-    """Gives a user or an account's root temporary credentials. As in AWS, no policy can allow or deny this."""
+    """Gives a user or an account's root temporary credentials. As in AWS, none of its policies can deny this."""
     access_key = cast(AccessKeyRecord, transition.access_key)
     if access_key.expires:
         raise AccessDeniedException("Cannot call GetSessionToken with session credentials")
+    if transition.region.has_guardrail:
+        request = transition.subject.request(transition.action, "*", access_key.account, transition.context())
+        if (decision := transition.subject.guardrail_denial(request)) is not None:
+            raise denial(request, decision)
     transition.clearances += 1
     check_range(body.seconds, "durationSeconds", least=SESSION_SECONDS_MIN, most=sessions.TOKEN_SECONDS_MAX)
     check_new_credential(transition, body.credential, SESSION_KEY_PREFIX)
@@ -197,6 +202,7 @@ def authorise_token(
     terms = session_terms(asked, version=region.version)
     sender = Sender(region.region, now, caller, None, state)
     subject = Subject(web_identity(issuer_arn(region.partition, caller.account, shown.issuer)), Budget(region.version))
+    subject = subject.under(guardrail_of(state, region))
 
     def context_with(values: Values) -> Context:
         return token_context(shown, context_of(lambda: sender, of_request=values))

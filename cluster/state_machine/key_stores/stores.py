@@ -10,14 +10,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.schema.accounts.records import is_erased
 from keycluster.cluster.schema.key_stores.records import (
     AZS_MIN,
     KEY_STORE_ID_PATTERN,
     KEY_STORES_MAX,
+    ConnectionErrorCode,
     ConnectionState,
     HsmClusterRecord,
     KeyStoreRecord,
     account_key_store_row,
+    hsm_cluster_row,
+    hsm_clusters_of,
     hsm_deletion_row,
     hsm_key_name,
     key_store_row,
@@ -42,6 +46,7 @@ from keycluster.cluster.schema.keys.lifecycle import CreateKey
 from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, RotationType
 from keycluster.cluster.schema.records import EMPTY_ROW, Table, store
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
+from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import operations
 from keycluster.cluster.wire.errors import (
     CloudHsmClusterInUseException,
@@ -63,6 +68,10 @@ FORGOTTEN_MAX: Final = 256
 """The maximum number of HSM keys in one `ForgetHsmKeys` command."""
 NAME_CHARACTERS_MAX: Final = 256
 
+_PASSING_ERRORS: Final = frozenset(ConnectionErrorCode) - {
+    ConnectionErrorCode.INVALID_CREDENTIALS,
+    ConnectionErrorCode.USER_LOCKED_OUT,
+}
 _STATE_TEXT: Final = "The ConnectionState of the custom key store is {}, which is not valid for this operation."
 
 
@@ -141,9 +150,13 @@ def delete_custom_key_store(
         raise CustomKeyStoreHasCMKsException(
             "The custom key store contains KMS keys. Schedule their deletion, and delete it once they are gone."
         )
+    _drop(transition, known)
+    return operations.DeleteCustomKeyStoreResponse()
+
+
+def _drop(transition: Transition, known: KeyStoreRecord) -> None:
     transition.state.delete(Table.KEY_STORES, key_store_row(known.store_id))
     transition.state.delete(Table.ACCOUNT_KEY_STORES, account_key_store_row(known.account, known.store_id))
-    return operations.DeleteCustomKeyStoreResponse()
 
 
 def connect_custom_key_store(
@@ -196,6 +209,27 @@ def forget_hsm_keys(transition: Transition, body: ForgetHsmKeys) -> None:
     check_field(len(body.names) <= FORGOTTEN_MAX, "number of HSM keys")
     for name in body.names:
         transition.state.delete(Table.HSM_DELETIONS, hsm_deletion_row(body.custom_key_store_id, name))
+    known = load_key_store(transition.state, body.custom_key_store_id)
+    if known is not None and is_erased(transition.state, known.account):
+        retire_stores(transition, known.account)
+
+
+def retire_stores(transition: Transition, account: AccountId) -> None:
+    """Deletes an erased account's stores and HSM clusters, each once its HSMs have deleted the keys' material.
+
+    Until then it keeps a store connected, because the account can't. A wrong password isn't sent again, because that
+    would lock `kmsuser` out.
+    """
+    state = transition.state
+    for known in list(key_stores_of(state, account)):
+        if not state.scan(Table.HSM_DELETIONS, prefix=key_store_row(known.store_id), limit=1):
+            _drop(transition, known)
+        elif known.state is ConnectionState.DISCONNECTED or known.error in _PASSING_ERRORS:
+            _put(transition, replace(known, state=ConnectionState.CONNECTING, attempt=known.attempt + 1, error=None))
+    used = {known.cluster_id for known in key_stores_of(state, account)}
+    for cluster in list(hsm_clusters_of(state, account)):
+        if cluster.cluster_id not in used:
+            state.delete(Table.HSM_CLUSTERS, hsm_cluster_row(account, cluster.cluster_id))
 
 
 def note_key_store_outage(transition: Transition, body: NoteKeyStoreOutage) -> None:

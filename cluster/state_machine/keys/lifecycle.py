@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from keycluster.cluster import features
 from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN, UUID_PATTERN, key_arn
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
+from keycluster.cluster.schema.accounts.records import are_deletions_paused
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
 from keycluster.cluster.schema.keys.aliases import alias_row
 from keycluster.cluster.schema.keys.lifecycle import (
@@ -44,6 +45,7 @@ from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.records import LINEAGE_BYTES, is_primary, is_restoring, queue_update
 from keycluster.cluster.schema.records import EMPTY_ROW, Table
 from keycluster.cluster.schema.region.rotation import change_rotation
+from keycluster.cluster.state_machine.accounts.erasure import note_erased_key
 from keycluster.cluster.state_machine.key_stores.stores import accept_store_key, release_store_key
 from keycluster.cluster.state_machine.keys.descriptions import days_from, new_key_metadata, unix_seconds
 from keycluster.cluster.state_machine.keys.grants import leave_grants
@@ -187,6 +189,10 @@ def complete_key_deletion(transition: Transition, body: CompleteKeyDeletion) -> 
     time has jumped (state_machine/region/clock.py).
     """
     key = load_key(transition.state, body.key_id)
+    if key is not None and are_deletions_paused(transition.state, key.account):
+        note_erased_key(transition, key)  # Account rule A4: only its account's closure deletes such a key.
+        destroy_key(transition, key)
+        return
     if (
         key is None
         or key.state is not KeyState.PENDING_DELETION

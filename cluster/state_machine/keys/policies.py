@@ -55,7 +55,7 @@ def policy_fields(
     check_issuers(transition.state, document, transition.version)
     names = bind_principals(transition, document)
     if not bypasses_lockout_check:
-        subject = transition.subject
+        subject = transition.subject.under(None)  # The check is about the new policy, not the guardrail.
         context = transition.context(of_key)
         request = subject.request("kms:PutKeyPolicy", arn, account, context)
         if not subject.decide(request, compile_policy(document, dict(names))).allowed:

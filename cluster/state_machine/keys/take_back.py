@@ -21,6 +21,7 @@ from keycluster.cluster.schema.limits import (
     merge_tags,
 )
 from keycluster.cluster.schema.records import EMPTY_ROW, Table
+from keycluster.cluster.state_machine.accounts.register import check_not_closed
 from keycluster.cluster.state_machine.keys.descriptions import days_from, key_material_id
 from keycluster.cluster.state_machine.keys.last_use import note_key_uses
 from keycluster.cluster.state_machine.keys.material import with_materials
@@ -32,6 +33,7 @@ from keycluster.cluster.wire.errors import ConflictException, LimitExceededExcep
 def take_back_key(transition: Transition, body: TakeBackKey) -> admin.TakeBackKeyResponse:
     check_field(UUID_PATTERN.fullmatch(body.key_id), "key id")
     check_field(ACCOUNT_PATTERN.fullmatch(body.account), "account")
+    check_not_closed(transition.state, body.account)
     check_kind(body.spec, body.usage, is_imported=False)
     ids = {one.backing.id for one in body.materials}
     check_field(len(ids) == len(body.materials) and body.current in ids, "list of materials")

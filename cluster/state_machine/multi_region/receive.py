@@ -38,6 +38,7 @@ from keycluster.cluster.schema.multi_region.records import (
 )
 from keycluster.cluster.schema.multi_region.reports import KeyEvent, KeyReport, ReceiveKeyReport
 from keycluster.cluster.schema.records import EMPTY_ROW, Table, encode_record
+from keycluster.cluster.state_machine.accounts.register import check_not_closed
 from keycluster.cluster.state_machine.keys.lifecycle import destroy_key
 from keycluster.cluster.state_machine.multi_region import consent, version_3
 from keycluster.cluster.state_machine.multi_region.membership import may_supply, vetted
@@ -231,6 +232,7 @@ def _create_replica(transition: Transition, body: ReceiveKeyReport, report: KeyR
     ):
         # Grants are stored under the key's id, so the new replica would inherit them.
         raise KMSInvalidStateException("The grants of the deleted replica are still being removed. Try again later.")
+    check_not_closed(transition.state, body.account)
     check_kind(report.spec, report.usage, is_imported=is_imported)
     if report.public_key or not is_imported:
         check_public_key(report.public_key, report.spec)
@@ -275,6 +277,7 @@ def _decide_handover(transition: Transition, key: KeyRecord, previous: str) -> K
     """
     now, here, arn = transition.now, transition.region.region, transition.arn(key)
     try:
+        check_not_closed(transition.state, key.account)
         consent.check_new_primary(transition, key, previous)
         if (state := key.state_at(now)) not in (KeyState.ENABLED, KeyState.UPDATING):
             raise KMSInvalidStateException(f"{arn} can't become the primary key in the state {state}.")

@@ -39,6 +39,7 @@ from keycluster.cluster.schema.multi_region.replicas import (
 )
 from keycluster.cluster.schema.multi_region.roster import Admission, Stage
 from keycluster.cluster.schema.region.custody import load_quorum
+from keycluster.cluster.state_machine.accounts.register import check_not_closed
 from keycluster.cluster.state_machine.keys.descriptions import new_key_metadata
 from keycluster.cluster.state_machine.keys.material import without_foreign
 from keycluster.cluster.state_machine.multi_region import membership, version_3
@@ -243,6 +244,7 @@ def unlinked_members(transition: Transition, key: KeyRecord) -> tuple[str, ...]:
 def promote_replica(transition: Transition, body: PromoteReplica) -> admin.PromoteReplicaResponse:
     """Forces this region's replica key to become the primary, for use when the primary's region is lost. Idempotent."""
     key = _multi_region_key(transition, body.key_id)
+    check_not_closed(transition.state, key.account)
     promoted = upgraded(key, transition.region)
     shared, arn = shared_of(promoted), transition.arn(key)
     config = shared.config

@@ -282,7 +282,8 @@ def _reported(key: KeyRecord, version: int) -> tuple[object, ...]:
 
 
 def announces_deletion(key: KeyRecord, version: int) -> bool:
-    return version >= features.ANNOUNCED_DELETIONS.since and key.state is KeyState.PENDING_DELETION
+    is_doomed = key.state is KeyState.PENDING_DELETION or shared_of(key).is_closing
+    return version >= features.ANNOUNCED_DELETIONS.since and is_doomed
 
 
 def _regions_to_inform(key: KeyRecord, before: KeyRecord | None) -> list[str]:

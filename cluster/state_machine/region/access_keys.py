@@ -1,10 +1,11 @@
 """Applies the commands for the access keys of operators and of accounts' roots."""
 
 import re
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, access_key_row, load_access_key
 from keycluster.cluster.schema.operation import Scope
@@ -20,6 +21,8 @@ from keycluster.cluster.schema.region.access_keys import (
     load_operator_keys,
 )
 from keycluster.cluster.schema.region.custody import load_quorum
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.state_machine.accounts.register import check_not_closed, register_access_key
 from keycluster.cluster.state_machine.iam import session_rows
 from keycluster.cluster.state_machine.iam.access_keys import drop_access_key
 from keycluster.cluster.state_machine.region.members import SEALED_BYTES_MAX, revoke_join_tokens_of
@@ -37,22 +40,27 @@ PRINCIPAL_CHARACTERS_MAX = 2048
 ACCESS_KEY_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_]{16,128}", re.ASCII)
 
 
-def create_access_key(transition: Transition, body: CreateAccessKey | RecoverAccessKey) -> AccessKeyRecord:
+def create_access_key(
+    transition: Transition, body: CreateAccessKey | CreateScopedAccessKey | RecoverAccessKey, **limits: Any
+) -> AccessKeyRecord:
     check_access_key(body.access_key)
+    if not isinstance(body, RecoverAccessKey):  # It may have no other account than a closed one.
+        check_not_closed(transition.state, body.access_key.account)
     transition.check_generation(body.access_key.secret_sealed)
     if load_access_key(transition.state, body.access_key.access_key_id) is not None:
         raise AlreadyExistsException("The command's access key id is taken")
     if body.access_key.operator:
         _count_operators(transition, 1)
     transition.concerned.add(body.access_key.account)
-    return store_access_key(transition.state, transition.now, body.access_key)
+    return store_access_key(
+        transition.state, transition.now, body.access_key, transition.caller.access_key_id, **limits
+    )
 
 
 def create_scoped_access_key(transition: Transition, body: CreateScopedAccessKey) -> AccessKeyRecord:
-    check_field(body.scope in (Scope.READ, Scope.BACKUP, Scope.DAILY) and not body.access_key.operator, "scope")
-    scoped = replace(create_access_key(transition, CreateAccessKey(body.access_key)), scope=body.scope)
-    store(transition.state, Table.ACCESS_KEYS, access_key_row(scoped.access_key_id), scoped)
-    return scoped
+    check_field(body.scope in set(Scope) - {Scope.ALL} and not body.access_key.operator, "scope")
+    check_field(body.accounts_max > 0 if body.scope == Scope.ACCOUNTS else not body.accounts_max, "number of accounts")
+    return create_access_key(transition, body, scope=body.scope, accounts_left=body.accounts_max)
 
 
 def recover_access_key(transition: Transition, body: RecoverAccessKey) -> DeactivatedAccessKeys | None:
@@ -121,7 +129,10 @@ def _count_operators(transition: Transition, change: int) -> None:
     store(transition.state, Table.REGION, ONLY_ROW, replace(region, operators=region.operators + change))
 
 
-def store_access_key(state: StateWriter, now: ClusterTime, new: NewAccessKey) -> AccessKeyRecord:
+def store_access_key(
+    state: StateWriter, now: ClusterTime, new: NewAccessKey, creator: str = "", **limits: Any
+) -> AccessKeyRecord:
+    """`limits` are the record's fields for a limited scope."""
     access_key = AccessKeyRecord(
         access_key_id=new.access_key_id,
         account=new.account,
@@ -131,8 +142,11 @@ def store_access_key(state: StateWriter, now: ClusterTime, new: NewAccessKey) ->
         operator=new.operator,
         active=True,
         created=now,
+        **limits,
     )
     store(state, Table.ACCESS_KEYS, access_key_row(new.access_key_id), access_key)
+    if region_version(state) >= features.ACCOUNTS.since:
+        register_access_key(state, access_key, creator=creator)
     return access_key
 
 

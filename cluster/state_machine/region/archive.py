@@ -21,6 +21,7 @@ from keycluster.cluster.schema.region.archive import (
     NoteFork,
     RecordArchivedSegment,
     RecordArchivedSnapshot,
+    RecordPruning,
     ReleaseKeyMaterial,
     StopArchive,
     load_archive,
@@ -47,7 +48,7 @@ def configure_archive(transition: Transition, body: ConfigureArchive) -> None:
             body.place, is_strict=False, keep_days=body.keep_days, timeline=body.timeline, epoch=index, released=index
         )
     elif body.discards_chain or (before.place, before.timeline) != (body.place, body.timeline):
-        archive = replace(before, place=body.place, timeline=body.timeline, epoch=index, chain=None)
+        archive = replace(before, place=body.place, timeline=body.timeline, epoch=index, chain=None, oldest=LogIndex(0))
     else:
         archive = before
     if archive.is_strict != body.is_strict:
@@ -84,6 +85,13 @@ def record_segment(transition: Transition, body: RecordArchivedSegment) -> None:
     if archive is None or chain is None or (chain.end_id, chain.end + 1) != (segment.after, segment.first):
         raise ConflictException(OUTDATED)
     _extend(transition, archive, ArchiveChain(chain.snapshot, segment.id, segment.last, segment))
+
+
+def record_pruning(transition: Transition, body: RecordPruning) -> None:
+    archive = load_archive(transition.state)
+    if archive is None or archive.epoch != body.epoch:
+        raise ConflictException(OUTDATED)
+    _store(transition, replace(archive, oldest=body.oldest))
 
 
 def release_key_material(transition: Transition, body: ReleaseKeyMaterial) -> admin.ReleaseKeyMaterialResponse:
@@ -186,6 +194,7 @@ HANDLERS: Final[Handlers] = {
     ConfigureArchive: configure_archive,
     RecordArchivedSnapshot: record_snapshot,
     RecordArchivedSegment: record_segment,
+    RecordPruning: record_pruning,
     ReleaseKeyMaterial: release_key_material,
     StopArchive: stop_archive,
     NoteFork: note_fork,

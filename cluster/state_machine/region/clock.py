@@ -23,6 +23,7 @@ from keycluster.cluster.schema.keys.waiting_periods import wait_left_ns
 from keycluster.cluster.schema.records import ONLY_ROW, StateReader, StateWriter, Table, store
 from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, Tick, load_clock
 from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.state_machine.accounts.sweep import sweep_account
 from keycluster.cluster.state_machine.iam import session_rows
 from keycluster.cluster.state_machine.keys import grants
 from keycluster.cluster.state_machine.region.archive import release_some
@@ -46,6 +47,7 @@ def tick(transition: Transition, body: Tick) -> None:
     session_rows.clean_up(transition)
     grants.drop_left_grants(transition)
     sweep(transition)
+    sweep_account(transition)
     release_some(transition)
 
 

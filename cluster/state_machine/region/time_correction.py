@@ -9,14 +9,24 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
+from keycluster.cluster.schema.accounts.records import SuspensionRecord, load_suspension
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
 from keycluster.cluster.schema.iam.sessions import is_revoked
 from keycluster.cluster.schema.keys.last_use import KeyUseRecord
 from keycluster.cluster.schema.keys.records import KeyRecord, key_row, load_key
 from keycluster.cluster.schema.keys.waiting_periods import WaitingPeriod, load_period, parse_period_row, period_row
 from keycluster.cluster.schema.limits import DAY, DELETION_WINDOW_DAYS_MAX
-from keycluster.cluster.schema.records import ONLY_ROW, StateReader, Table, decode_record, delete_rows, store
+from keycluster.cluster.schema.records import (
+    ONLY_ROW,
+    StateReader,
+    Table,
+    account_of_row,
+    decode_record,
+    delete_rows,
+    store,
+)
 from keycluster.cluster.schema.region.backups import load_last_backup
 from keycluster.cluster.schema.region.clock import (
     ClockRecord,
@@ -27,11 +37,12 @@ from keycluster.cluster.schema.region.clock import (
 )
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.region.rotation import change_rotation, generation_row, load_generations
+from keycluster.cluster.state_machine.accounts.suspension import put_suspension
 from keycluster.cluster.state_machine.iam.session_rows import drop_session
 from keycluster.cluster.state_machine.multi_region.replicas import UPDATING_NS
 from keycluster.cluster.state_machine.multi_region.settle import with_shared
 from keycluster.cluster.state_machine.transition import Handlers, Transition
-from keycluster.cluster.types import ClusterTime, KeyId, RunningTime
+from keycluster.cluster.types import AccountId, ClusterTime, KeyId, RunningTime
 from keycluster.cluster.wire.errors import ConflictException
 
 BATCH: Final = 32
@@ -56,8 +67,9 @@ def correct_time(transition: Transition, body: CorrectTime) -> None:
         raise ConflictException("Cluster time needs no correction")
     corrected = replace(clock, time=now, set_back_ns=clock.set_back_ns + clock.time - now)
     store(state, Table.CLOCK, ONLY_ROW, corrected.in_new_era(now, after_restore=False))
+    tables = _AFTER_CORRECTION + ((int(Table.SUSPENSIONS),) if transition.version >= features.ACCOUNTS.since else ())
     correction = CorrectionRecord(
-        transition.index, now, clock.time - now, _AFTER_CORRECTION, swept_set_back_ns=corrected.set_back_ns
+        transition.index, now, clock.time - now, tables, swept_set_back_ns=corrected.set_back_ns
     )
     store(state, Table.TIME_CORRECTION, ONLY_ROW, correction)
     delete_rows(state, Table.JOIN_TOKENS)
@@ -136,10 +148,15 @@ def _repair_deletion(transition: Transition, key_id: KeyId, date: ClusterTime) -
     """Moves a deletion date back to the end of its period in running time. An unknown period counts as the longest."""
     state, running_ns = transition.state, transition.clock.running_ns
     longest = WaitingPeriod(RunningTime(running_ns + DELETION_WINDOW_DAYS_MAX * DAY), date)
-    period, key = load_period(state, key_id, date) or longest, load_key(state, key_id)
+    period = load_period(state, key_id, date) or longest
     earlier = ClusterTime(transition.now + max(0, period.running_end - running_ns))
-    if key is not None and date - earlier > STANDSTILL_NS_MAX:
-        _move_deletion(transition, key, earlier, period)
+    if date - earlier > STANDSTILL_NS_MAX:
+        _move_deletion(transition, key_id, earlier, period)
+
+
+def _repair_closure(transition: Transition, row: bytes, stored: bytes) -> None:
+    if (date := decode_record(stored, SuspensionRecord).due) is not None:
+        _repair_deletion(transition, KeyId(account_of_row(row)), date)
 
 
 def _restore_deletion(transition: Transition, row: bytes, stored: bytes) -> None:
@@ -147,13 +164,20 @@ def _restore_deletion(transition: Transition, row: bytes, stored: bytes) -> None
     key_id, date = parse_period_row(row)
     period, key = decode_record(stored, WaitingPeriod), load_key(transition.state, key_id)
     later = ClusterTime(min(period.promised, transition.now + period.running_end - transition.clock.running_ns))
-    if key is not None and key.deletion_at == date and later - date > STANDSTILL_NS_MAX:
-        _move_deletion(transition, key, later, period)
+    is_deletion = key is None or key.deletion_at == date  # The row may be for an expiry.
+    if is_deletion and later - date > STANDSTILL_NS_MAX:
+        _move_deletion(transition, key_id, later, period)
 
 
-def _move_deletion(transition: Transition, key: KeyRecord, date: ClusterTime, period: WaitingPeriod) -> None:
-    transition.change_key(key, deletion_at=date)
-    store(transition.state, Table.WAITING_PERIODS, period_row(key.key_id, date), period)
+def _move_deletion(transition: Transition, key_id: KeyId, date: ClusterTime, period: WaitingPeriod) -> None:
+    """`key_id` may be the id of an account that is being closed."""
+    if (key := load_key(transition.state, key_id)) is not None:
+        transition.change_key(key, deletion_at=date)
+    elif (closure := load_suspension(transition.state, AccountId(key_id))) is not None:
+        put_suspension(transition, AccountId(key_id), replace(closure, closes_at=date))
+    else:
+        return
+    store(transition.state, Table.WAITING_PERIODS, period_row(key_id, date), period)
 
 
 def _drop_ended_session(transition: Transition, _row: bytes, stored: bytes) -> None:
@@ -172,6 +196,7 @@ _REPAIRS: Final[dict[Table, Callable[[Transition, bytes, bytes], None]]] = {
     Table.KEYS: _repair_key,
     Table.ACCESS_KEYS: _drop_ended_session,
     Table.KEY_USES: _repair_last_use,
+    Table.SUSPENSIONS: _repair_closure,
     Table.WAITING_PERIODS: _restore_deletion,
 }
 

@@ -13,6 +13,7 @@ from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.schema.region.rotation import AuthorityRecord, change_rotation
+from keycluster.cluster.state_machine.accounts.register import register_older_accounts
 from keycluster.cluster.state_machine.iam import session_rows
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.versions import KNOWN
@@ -45,6 +46,8 @@ def raise_version(state: StateWriter, version: int) -> None:
     if version >= features.REQUIRED_ARCHIVE_ROW.since:
         region = replace(region, has_archive=load_archive(state) is not None)
     store(state, Table.REGION, ONLY_ROW, replace(region, version=version, uses_since=uses_since))
+    if region.version < features.ACCOUNTS.since <= version:
+        register_older_accounts(state)
     if region.version < features.HYBRID_WRAPS.since:
         delete_rows(state, Table.WRAPS)
         if any(member.state is MemberState.REMOVED for member in load_members(state)):

@@ -54,11 +54,10 @@ from keycluster.cluster.schema.region.access_keys import DeactivateAccessKey
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.region.rotation import Renewal, change_rotation, load_authority, load_rotation
 from keycluster.cluster.schema.replay.revocations import NOUNS, ROTATED_TO, ReplayRevocation, Revocation
-from keycluster.cluster.state_machine.iam.access_keys import drop_access_key
-from keycluster.cluster.state_machine.iam.identities import drop_identity
+from keycluster.cluster.state_machine.accounts.erasure import erase_identity
 from keycluster.cluster.state_machine.iam.managed_policies import put_version
 from keycluster.cluster.state_machine.iam.organisations import check_membership, put_membership
-from keycluster.cluster.state_machine.iam.policy_holders import delete_holder, put_holder
+from keycluster.cluster.state_machine.iam.policy_holders import put_holder
 from keycluster.cluster.state_machine.iam.targets import Holder, holder_arn
 from keycluster.cluster.state_machine.keys import grants, imports
 from keycluster.cluster.state_machine.keys.descriptions import days_from
@@ -417,7 +416,7 @@ class _Replay:
             return None
         if self.region.version >= features.REPLAY_BY_UNIQUE_ID.since and owner.created > self.region.held_before:
             return None  # Only its name is old.
-        return Change(self._identity_arn(owner), partial(_delete_identity, owner))
+        return Change(self._identity_arn(owner), partial(erase_identity, owner=owner))
 
     def suspend_access_key(self) -> Change | None:
         access_key = load_access_key(self.state, self.body.target)
@@ -536,15 +535,6 @@ _FINDERS: Final[dict[Revocation, Callable[[_Replay], Change | None]]] = {
 def _put_identity(owner: Holder, transition: Transition) -> None:
     """Stores an updated IAM user, role or group. Only its policies may differ from the stored record."""
     put_holder(transition.state, owner, replacing=owner)
-
-
-def _delete_identity(owner: UserRecord | RoleRecord, transition: Transition) -> None:
-    """Deletes a user or role together with its policies, group memberships and access keys."""
-    for name in owner.access_keys if isinstance(owner, UserRecord) else ():
-        if (access_key := load_access_key(transition.state, name)) is not None:
-            drop_access_key(transition, access_key)
-    delete_holder(transition.state, owner)
-    drop_identity(transition, owner)
 
 
 HANDLERS: Final[Handlers] = {ReplayRevocation: replay_revocation}

@@ -8,6 +8,7 @@ Each subject has a module. Programs import all types from this package.
 
 # ruff: noqa: F403
 
+from keycluster.cluster.wire.admin.account_lifecycle import *
 from keycluster.cluster.wire.admin.accounts import *
 from keycluster.cluster.wire.admin.audit import *
 from keycluster.cluster.wire.admin.backups import *

@@ -22,6 +22,9 @@ class CreateAccessKeyResponse(Shape, frozen=True, kw_only=True):
     secret_access_key: str
     """The secret, which is shown only once."""
     account: str
+    is_new_account: bool | None = None
+    """Whether this access key has opened the account. Absent before region version 7."""
+    account_name: str | None = None
 
     def __repr__(self) -> str:
         return f"CreateAccessKeyResponse(access_key_id={self.access_key_id!r}, account={self.account!r})"
@@ -36,7 +39,9 @@ class CreateScopedAccessKeyRequest(Shape, frozen=True, kw_only=True):
 
     account: AccountText
     """The account whose audit trail records the key's calls. The key has no permissions in it."""
-    scope: Annotated[str, OneOf("read", "backup", "daily")]
+    scope: Annotated[str, OneOf("read", "backup", "daily", "accounts")]
+    accounts_max: Annotated[int, Range(1, 1_000_000)] | None = None
+    """The number of accounts that it may create. Required with the scope `accounts`, and only then."""
     claim: Claim | None = None
     """Random bytes that only the caller knows. A region with a quorum requires them, and gives the secret only to a
     call that repeats them."""
@@ -71,17 +76,15 @@ class AccessKeyEntry(Shape, frozen=True, kw_only=True):
     """False once the key was deactivated, after which no node accepts it."""
     created: UnixSeconds
     scope: str | None = None
-    """`read`, `backup`, `daily` or `all` for an operator's key."""
+    """`read`, `backup`, `daily`, `accounts` or `all` for an operator's key."""
+    accounts_left: int | None = None
+    """With the scope `accounts`, the number of further accounts that it may create."""
 
 
 class ListAccessKeysResponse(Shape, frozen=True, kw_only=True):
     access_keys: tuple[AccessKeyEntry, ...]
     next_marker: str | None = None
     """Absent on the last page."""
-
-
-class DescribeAccountRequest(Shape, frozen=True, kw_only=True):
-    account: AccountText
 
 
 class AccountQuota(Shape, frozen=True, kw_only=True):
@@ -95,10 +98,6 @@ class AccountQuota(Shape, frozen=True, kw_only=True):
     aliases_max: int
     """The maximum number of aliases per key."""
     bytes_max: int
-
-
-class DescribeAccountResponse(AccountQuota, frozen=True, kw_only=True):
-    """An account's usage and quota. After an upgrade, usage is too low until existing keys have been counted."""
 
 
 class SetAccountQuotaRequest(Shape, frozen=True, kw_only=True):

@@ -13,8 +13,9 @@ class DescribeTimeRequest(Shape, frozen=True, kw_only=True):
 
 class DueDestruction(Shape, frozen=True, kw_only=True):
     key_arn: str
+    """For an account, the ARN of its root."""
     kind: str
-    """`key`, or `material` for expired imported material."""
+    """`key`, `material` for expired imported material, or `account` for a closure with all of its keys."""
     date: UnixSeconds
     wait_seconds: float
     """The running time that is still needed to destroy it without a confirmation."""

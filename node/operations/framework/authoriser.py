@@ -15,9 +15,11 @@ from typing import Any, Final, NamedTuple, Protocol
 from keycluster.cluster.authorisation.authorise import (
     authorise_on,
     authorise_on_key,
+    check_active,
     check_end,
     further_actions,
 )
+from keycluster.cluster.authorisation.guardrail import guardrail_of
 from keycluster.cluster.authorisation.principal_policies import NO_SESSION_POLICIES
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
 from keycluster.cluster.authorisation.request_context import (
@@ -31,13 +33,15 @@ from keycluster.cluster.authorisation.request_context import (
 )
 from keycluster.cluster.crypto.blob import BlobMalformed, parse_blob
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.cluster.policies import Context, Principal, Reason, root
+from keycluster.cluster.policies import Context, Policy, Principal, Reason, root
 from keycluster.cluster.policies.budget import SERVING
+from keycluster.cluster.policies.condition_keys import SUSPENSION
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
 from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX, IdentityKind
 from keycluster.cluster.schema.iam.sessions import is_role_session, session_terms_row
+from keycluster.cluster.schema.operation import Operation, Plane
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.store.state import StateView
@@ -65,6 +69,8 @@ SESSIONS_MAX: Final = 4_096
 """The size of the cache of sessions' roles, start times and origins."""
 CALLERS_MAX: Final = 4_096
 """The most access keys that have shortcuts to their rows."""
+ACTIVE_MAX: Final = 16_384
+"""The most access keys that are known not to be suspended: 2 MB."""
 GONE_TEXT: Final = "The security token included in the request is invalid."
 
 _IDENTITIES: Final = Table.IDENTITIES  # Looking up a global name is ten times as fast as an enum member.
@@ -113,6 +119,11 @@ class Authoriser:
         # These two are keyed by access key id, and valid only until the state changes (`forget_callers`).
         self._caller_keys: dict[str, CallerKey] = {}
         self._expiries: dict[str, ClusterTime] = {}
+        self.active: set[str] = set()
+        """The access keys that have passed `check_account` since the last change of a suspension."""
+        self.is_unguarded = False
+        """Whether the region is known to have no guardrail. Only then may an account's root skip `check`."""
+        self._guardrail: Policy | None = None
 
     def check(self, caller: Caller, action: str, key: CachedKey, request: Any) -> None:
         """Raises AccessDeniedException unless the caller may perform `action` on `key`.
@@ -176,6 +187,24 @@ class Authoriser:
         self._kept.clear()
         self._verdict_bytes = 0
         self._epoch += 1
+        self.active.clear()
+        self.is_unguarded, self._guardrail = False, None
+
+    def guardrail(self) -> Policy | None:
+        if self._guardrail is None and not self.is_unguarded:
+            self._guardrail = guardrail_of(self._node.view, self._node.region_record)
+            self.is_unguarded = self._guardrail is None
+        return self._guardrail
+
+    def check_account(self, access_key: AccessKeyRecord, operation: Operation) -> None:
+        """Raises AccessDeniedException if a suspension stops the access key from calling the operation."""
+        # Any client lists the nodes when it connects, an operator's too.
+        is_operators = access_key.operator and (operation.plane is Plane.OPERATOR or bool(operation.scopes))
+        check_active(self._node.view, access_key, is_operators=is_operators)
+        if not is_operators:
+            if len(self.active) >= ACTIVE_MAX:
+                self.active.clear()
+            self.active.add(access_key.access_key_id)
 
     def _granted(self, caller: Caller, action: str, key: CachedKey, request: Any) -> str:
         """Returns the id of a grant that allows the request, or "" if there is none."""
@@ -190,8 +219,10 @@ class Authoriser:
 
         `resource` is an ARN in the caller's account, or `*`.
         """
+        if caller.scope:  # Its scope has allowed the operation, and no policy applies to it.
+            return
         # An account's root may do everything with such resources, unless its credentials are temporary.
-        if not caller.is_root or caller.access_key_id.startswith(SESSION_KEY_PREFIX):
+        if not (self.is_unguarded and caller.is_root) or caller.access_key_id.startswith(SESSION_KEY_PREFIX):
             authorise_on(
                 self.subject(caller), action, resource, self._context(caller, action, request, None, of_resource)
             )
@@ -290,7 +321,10 @@ class Authoriser:
         raise UnrecognizedClientException(GONE_TEXT)
 
     def subject(self, caller: Caller) -> Subject:
-        """Returns the caller with its compiled policies. Raises NotCompiledYet."""
+        """Returns the caller with its compiled policies and the guardrail. Raises NotCompiledYet."""
+        return self._own_subject(caller).under(self.guardrail())
+
+    def _own_subject(self, caller: Caller) -> Subject:
         has_session_token = not caller.identity.startswith(_ROLE) and self.session(caller) is not None
         if not caller.identity:
             return Subject(self._principal(caller, None), has_session_token=has_session_token, budget=SERVING)
@@ -355,7 +389,8 @@ def _noting(context: Context, asked: set[tuple[str, str]]) -> Context:
     `asked`."""
 
     def noting(name: str, part: str) -> tuple[str, ...]:
-        asked.add((name, part))
+        if name != SUSPENSION:  # Every decision asks for it, and its change drops them all.
+            asked.add((name, part))
         return context(name, part)
 
     return noting

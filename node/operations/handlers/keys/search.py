@@ -210,7 +210,7 @@ def _load_slice(call: Invocation, request: SearchKeysRequest, progress: _Progres
             summary = KeySummary(**{name: getattr(metadata, name) for name in KeySummary.__struct_fields__})
         last_use = _last_use(call, record) if request.include_last_use else None
         is_restricted = summary is not None or request.tag_key is not None or last_use is not None
-        if is_restricted and not is_root_by_default(call.caller, record):
+        if is_restricted and (subject.guardrail or not is_root_by_default(call.caller, record)):
             context = contexts.load([record.account], of_key=values_of_key(record))
             grant = allowing_grant(partial(grantee_in, node.view), record.key_id, principal, use("kms:DescribeKey"))
         arn = key_arn(region, record.account, record.key_id)
@@ -272,7 +272,7 @@ class _Decisions:
 
 def _steps_of(subject: Subject) -> int:
     limiting = (policy for limit in subject.limits for policy in limit.policies)
-    return sum(policy.steps for policy in (*subject.policies, *limiting))
+    return sum(policy.steps for policy in (*subject.policies, *limiting, *filter(None, [subject.guardrail])))
 
 
 def _add(request: SearchKeysRequest, progress: _Progress, tested: list[_Tested]) -> bool:

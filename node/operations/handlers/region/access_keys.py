@@ -1,6 +1,6 @@
 """Request handlers for the access keys of operators and of accounts' roots."""
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -16,9 +16,10 @@ from keycluster.cluster.schema.region.access_keys import (
     NewAccessKey,
 )
 from keycluster.cluster.schema.region.custody import load_quorum
+from keycluster.cluster.schema.region.quotas import load_account
 from keycluster.cluster.types import SECOND, AccountId
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import ConflictException
+from keycluster.cluster.wire.errors import ConflictException, ValidationException
 from keycluster.node.identity.access_keys import generate_access_key, seal_access_key
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 from keycluster.node.operations.handlers.region.custody import check_claim
@@ -28,27 +29,33 @@ ACCESS_KEYS_PAGE_DEFAULT = 100
 
 async def create_access_key(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
     check_claim(node, call)
-    sealed = _new_access_key(node, call.request.account, operator=bool(call.request.operator))
+    sealed = new_access_key(node, call.request.account, operator=bool(call.request.operator))
     record = decode_record(await node.propose(call, CreateAccessKey(sealed)), AccessKeyRecord)
-    return admin.CreateAccessKeyResponse(
-        access_key_id=record.access_key_id, secret_access_key=_secret_of(node, record), account=record.account
-    )
+    return admin.CreateAccessKeyResponse(**_created(node, record))
 
 
 async def create_scoped_access_key(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
     check_claim(node, call)
-    sealed = _new_access_key(node, call.request.account, operator=False)
-    body = CreateScopedAccessKey(sealed, call.request.scope)
+    if (call.request.scope == Scope.ACCOUNTS) != (call.request.accounts_max is not None):
+        raise ValidationException("The scope accounts needs AccountsMax, and no other scope takes it")
+    sealed = new_access_key(node, call.request.account, operator=False)
+    body = CreateScopedAccessKey(sealed, call.request.scope, call.request.accounts_max or 0)
     record = decode_record(await node.propose(call, body), AccessKeyRecord)
-    return admin.CreateScopedAccessKeyResponse(
-        access_key_id=record.access_key_id,
-        secret_access_key=_secret_of(node, record),
-        account=record.account,
-        scope=record.scope,
-    )
+    return admin.CreateScopedAccessKeyResponse(**_created(node, record), scope=record.scope)
 
 
-def _new_access_key(node: OperatorContext, account: str, *, operator: bool) -> NewAccessKey:
+def _created(node: OperatorContext, record: AccessKeyRecord) -> dict[str, Any]:
+    account = load_account(node.context.view, record.account)
+    return {
+        "access_key_id": record.access_key_id,
+        "secret_access_key": secret_of(node, record),
+        "account": record.account,
+        "is_new_account": bool(account.creator) and account.created == record.created if account.created else None,
+        "account_name": account.name or None,
+    }
+
+
+def new_access_key(node: OperatorContext, account: str, *, operator: bool) -> NewAccessKey:
     keyring, entropy = node.context.keyring, node.context.entropy
     return seal_access_key(
         generate_access_key(entropy),
@@ -59,7 +66,7 @@ def _new_access_key(node: OperatorContext, account: str, *, operator: bool) -> N
     )
 
 
-def _secret_of(node: OperatorContext, record: AccessKeyRecord) -> str:
+def secret_of(node: OperatorContext, record: AccessKeyRecord) -> str:
     owner = record.access_key_id.encode()
     return open_secret(node.context.keyring, Purpose.ACCESS_KEY, record.secret_sealed, owner=owner).decode()
 
@@ -89,6 +96,7 @@ def _access_key_entry(key: AccessKeyRecord) -> admin.AccessKeyEntry:
         principal=key.principal,
         operator=key.operator or bool(key.scope),
         scope=Scope.ALL.value if key.operator else key.scope or None,
+        accounts_left=key.accounts_left if key.scope == Scope.ACCOUNTS else None,
         active=key.active,
         created=key.created / SECOND,
     )

@@ -1,0 +1,1 @@
+"""Request handlers for accounts' life cycle and the guardrail."""
