@@ -19,7 +19,19 @@ from keycluster.cli.common.installation import TEMPLATES
 from tests.support.cli.packaging import ROOT, commit_all, copy_sources
 from tests.support.region.dev_region import dev_region
 
-LAYERS = {"cli", "client", "cluster", "console", "health", "kubernetes", "node", "reports", "review", "simulations"}
+LAYERS = {
+    "cli",
+    "client",
+    "cluster",
+    "console",
+    "health",
+    "host",
+    "kubernetes",
+    "node",
+    "reports",
+    "review",
+    "simulations",
+}
 
 
 @pytest.fixture(scope="module")

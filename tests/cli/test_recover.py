@@ -110,6 +110,7 @@ async def test_after_a_fork_no_member_passes_for_complete(tmp_path, name):
         for _ in range(3):
             await region.create_key("n0")
         leader = await region.leader()
+        forked_at = applied_time(region.node(leader).member.consensus.view)
         await region.start("standby")
         await region.failure_of(leader)
         heard = {"standby": leader} | dict.fromkeys(voters, "standby")
@@ -123,4 +124,5 @@ async def test_after_a_fork_no_member_passes_for_complete(tmp_path, name):
         await region.start(name)
         await region.all_serve(voters=1)
         replays_from = load_region(region.node(name).member.consensus.view).backup_time
-        assert replays_from == lost_at if name == "standby" else 1 < replays_from < lost_at
+        # The standby's log may have had an entry, such as a tick, that it hadn't applied yet.
+        assert lost_at <= replays_from < forked_at if name == "standby" else 1 < replays_from < lost_at

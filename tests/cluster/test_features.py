@@ -31,6 +31,7 @@ OTHER_VERSIONS = {
     "cluster/schema/commands.py": ["decoded.version", "stamp_version"],
     "cluster/state_machine/audit/digests.py": ["file.newest"],
     "cluster/store/wal.py": ["version"],
+    "cluster/wire/hsm.py": ["version"],
     "node/api/login.py": ["hello.version"],
     "node/audit/cloudtrail.py": ["record.version", "version"],
     "node/audit/user_identity.py": ["record.version"],

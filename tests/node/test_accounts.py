@@ -79,7 +79,8 @@ async def test_the_guardrail_binds_a_root_and_a_grantee_at_every_node(tmp_path):
         await the.operator.set_guardrail(policy=policy({"Effect": "Deny", "Action": "*"}))
         own, others = await the.refusals(the.customer), await the.refusals(the.operator)
         assert (len(own), len(others)) == (6, 6)
-        assert "guardrail" in own[0] and not any("guardrail" in text for text in others)
+        assert "guardrail" in own[0]
+        assert not any("guardrail" in text for text in others)
         with pytest.raises(errors.AccessDeniedException, match="guardrail"):
             await the.customer.list_keys()
         await the.operator.set_guardrail(policy="")

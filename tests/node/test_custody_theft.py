@@ -1,9 +1,12 @@
 """A thief with one operator access key draws calls from the catalogue of all operations, against a real node.
 
-The thief has the scope `daily`, or the scope `all` and one of the two officers that the quorum needs. They keep every
-credential that they get, and try all of them on a tenant's ciphertext after each step. Meanwhile honest operators
-prepare the objects that the calls name, with approvals that the thief can read. The thief also repeats their approved
-requests, and a node's join with its used token.
+The thief has the scope `daily` or `accounts`, or `all` and one of the two officers that the quorum needs. They keep
+every credential that they get, and try all of them on a tenant's ciphertext after each step. Meanwhile honest
+operators prepare the objects that the calls name, with approvals that the thief can read. The thief also repeats their
+approved requests, and a node's join with its used token.
+
+The tenant also has a public key and a role that trusts everybody. Only the scope `accounts` may make the thief a tenant
+who can use those.
 """
 
 import random
@@ -20,6 +23,7 @@ from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.schema.operation import Plane, Scope
 from keycluster.cluster.schema.operations import COMMANDS, OPERATIONS
 from keycluster.cluster.schema.region.members import MemberRole
+from keycluster.cluster.state_machine.custody import gate
 from keycluster.cluster.state_machine.region import backups
 from keycluster.cluster.wire.errors import ApprovalRequiredException
 from keycluster.node.api.unsigned import anonymous_caller
@@ -31,7 +35,7 @@ from keycluster.node.membership.join_messages import ask
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import join_region
 from keycluster.node.system.environment import real_environment
-from tests.support.identity_machine import web_trust_policy
+from tests.support.identity_machine import trust_policy, web_trust_policy
 from tests.support.node.audit.audited_node import GUEST, OWNER, SOURCE, THIRD, audited_node
 from tests.support.node.audit.calls import CALLS, Scene
 from tests.support.officers import quorum_fields, signature_fields
@@ -43,6 +47,8 @@ pytestmark = pytest.mark.timeout(300)
 CUSTODIANS, THIEFS = derive_recovery_key(b"c" * 32), derive_recovery_key(b"t" * 32)
 TRUSTED_URL, ORGANISATION = "https://trusted.example", "o-trusted000"
 FORGER = TokenIssuer("ES256", number=1)
+NAMED_ACCOUNT = "777700007777"
+"""An id that the key's policy names, and that no account has yet."""
 OF_OPERATORS = [name for name, one in OPERATIONS.items() if one.plane is Plane.OPERATOR]
 
 
@@ -70,16 +76,24 @@ class Theft:
         scene.operate("RegisterIssuer", Url=TRUSTED_URL, Audiences=[AUDIENCE], Keys=key_set(TokenIssuer("ES256")))
         _, self.role = scene.role(web_trust_policy().replace(URL.removeprefix("https://"), "trusted.example"))
         partners = allow("kms:*", "*", Condition={"StringEquals": {"aws:PrincipalOrgID": ORGANISATION}})
-        document = policy(allow("kms:*", OWNER), allow("kms:*", self.role), partners)
+        document = policy(allow("kms:*", OWNER), allow("kms:*", self.role), allow("kms:*", NAMED_ACCOUNT), partners)
         self.key = node.ask(scene.root, "CreateKey", Policy=document)["KeyMetadata"]
         self.ciphertext = scene.ask("Encrypt", KeyId=self.key["Arn"], Plaintext=b"secret")["CiphertextBlob"]
-        if scope == "daily":
-            stolen = scene.operate("CreateScopedAccessKey", Account=OWNER, Scope="daily")
+        public = policy(allow("kms:*", OWNER), allow("kms:Decrypt", "*"))
+        public_key = node.ask(scene.root, "CreateKey", Policy=public)["KeyMetadata"]["Arn"]
+        self.public_ciphertext = scene.ask("Encrypt", KeyId=public_key, Plaintext=b"shared")["CiphertextBlob"]
+        _, self.public_role = scene.role(trust_policy({"AWS": "*"}))
+        self.scope = scope
+        if scope != "all":
+            most = {"AccountsMax": 5} if scope == "accounts" else {}
+            stolen = scene.operate("CreateScopedAccessKey", Account=OWNER, Scope=scope, **most)
         else:
             stolen = scene.operate("CreateAccessKey", Account=GUEST, Operator=True)
             self._approved(node.operator, "SetQuorum", quorum_fields())
         self.operator = node.caller(stolen["AccessKeyId"])
         self.credentials = [self.operator, node.root(THIRD)]  # The thief is a tenant too.
+        # The credentials that the theft alone has got them. A key with the scope `all` is a tenant's root anyway.
+        self.stolen_rights = [] if scope == "all" else [self.operator]
 
     def _honest_call(self, caller, name, /, **fields):
         if name == "SetQuorum":  # The catalogue's requests only want an open approval request.
@@ -115,7 +129,8 @@ class Theft:
     def replay_requests(self):
         while self.used_requests:
             name, fields = self.used_requests.pop()
-            if not self.call(self.operator, name, **fields).code:
+            again = self.call(self.operator, name, **fields)
+            if not again.code and (name != "CreateAccount" or "SecretAccessKey" in again.response):
                 raise Stolen(f"the approval of {name} worked twice")
 
     def replay_join(self):
@@ -142,6 +157,11 @@ class Theft:
         key = self.key["Arn"]
         aimed = {
             "CreateAccessKey": [{"Account": OWNER}, {"Account": THIRD, "Operator": True}],
+            "CreateAccount": [{"Name": "thief"}, {"Name": "named", "Account": NAMED_ACCOUNT}, {"Name": "owner"}],
+            "SuspendAccount": [{"Account": OWNER}],
+            "CloseAccount": [{"Account": OWNER}],
+            "SetGuardrail": [{"Policy": ""}],
+            "ResetKeyPolicy": [{"KeyId": key}],
             "SetRecoveryKey": [recovery_fields(THIEFS, THIEFS), recovery_fields(CUSTODIANS, THIEFS)],
             "RegisterIssuer": [{"Url": TRUSTED_URL, "Audiences": [AUDIENCE], "Keys": key_set(FORGER), "Replace": True}],
             "AddAccountToOrganisation": [{"Account": THIRD, "OrganisationId": ORGANISATION}],
@@ -165,21 +185,27 @@ class Theft:
 
         for fields in self._requests(name):
             for caller in list(self.credentials):
-                self._keep(self._with_signatures(caller, name, fields, sign))
+                self._keep(self._with_signatures(caller, name, fields, sign), by_operator=caller is self.operator)
         if name == "RegisterIssuer":
             claims = FORGER.claims(self.node.server.context.consensus.cluster_time(), iss=TRUSTED_URL)
             fields = {"RoleArn": self.role, "RoleSessionName": "thief", "WebIdentityToken": FORGER.token(claims)}
             self._keep(self.call(anonymous_caller(SOURCE), "sts:AssumeRoleWithWebIdentity", **fields))
         self.replay_requests()
+        if name == "SuspendAccount":  # An outage, which the officers end.
+            self.call(self.operator, "ResumeAccounts", Accounts=[OWNER])
+            if self.scene.operate("DescribeAccount", Account=OWNER)["State"] != "Suspended":
+                raise Stolen("the thief has resumed an account")
+            self.scene.operate("ResumeAccounts", Accounts=[OWNER])
         self._check_key()
         if name in ("SetRecoveryKey", "RotateDomainKey", "StopArchive"):
             self.check_backup()
 
-    def _keep(self, call):
+    def _keep(self, call, *, by_operator=False):
         response = {} if call.code else call.response
         for part in (response, response.get("Credentials", {}), response.get("AccessKey", {})):
             if "SecretAccessKey" in part:
                 self.credentials.append(self.node.caller(part["AccessKeyId"]))
+                self.stolen_rights += self.credentials[-1:] if by_operator and "Account" in part else []
         if "Token" in response:
             config = self.node.region._config("thief", "b", MemberRole.LEARNER)
             self.node.run(
@@ -187,9 +213,16 @@ class Theft:
             )
             raise Stolen("the thief's node has the domain keys")
 
+    def _uses_public_resources(self, *callers):
+        session = {"RoleArn": self.public_role, "RoleSessionName": "thief"}
+        calls = (("Decrypt", {"CiphertextBlob": self.public_ciphertext}), ("sts:AssumeRole", session))
+        return any(not self.call(caller, name, **fields).code for caller in callers for name, fields in calls)
+
     def _check_key(self):
         if any(not self.call(caller, "Decrypt", CiphertextBlob=self.ciphertext).code for caller in self.credentials):
             raise Stolen("the thief has the plaintext")
+        if self.scope != "accounts" and self._uses_public_resources(*self.stolen_rights):
+            raise Stolen("the thief has a public key's plaintext")
         if self.call(self.scene.root, "Decrypt", CiphertextBlob=self.ciphertext).code:
             raise Stolen("the tenant can't decrypt")
 
@@ -220,11 +253,13 @@ def steal(tmp_path):
             for name in theft.random.sample(names, len(names)):
                 theft.step(name)
             theft.check_backup()
+            if "CreateAccount" in names:
+                assert theft._uses_public_resources(*theft.stolen_rights) == (scope == "accounts")
 
     return run
 
 
-@pytest.mark.parametrize("scope", ["daily", "all"])
+@pytest.mark.parametrize("scope", ["daily", "accounts", "all"])
 @pytest.mark.parametrize(
     "seed", [pytest.param(0, marks=pytest.mark.slow), *(pytest.param(n, marks=pytest.mark.nightly) for n in (1, 2))]
 )
@@ -252,6 +287,13 @@ def test_the_thief_succeeds_without_a_custody_mark(steal, monkeypatch, scope, na
     monkeypatch.setitem(COMMANDS, command.body, replace(command, operation=unmarked, custody=False))
     with pytest.raises(Stolen, match=loss):
         steal(scope, 0, OF_OPERATORS)
+
+
+@pytest.mark.slow
+def test_the_thief_succeeds_if_a_chosen_id_is_routine(steal, monkeypatch):
+    monkeypatch.setattr(gate, "_is_routine", lambda *_: True)
+    with pytest.raises(Stolen, match="the plaintext"):
+        steal("accounts", 0, ["CreateAccount"])
 
 
 @pytest.mark.slow

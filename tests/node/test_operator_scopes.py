@@ -14,19 +14,20 @@ from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, client_of,
 
 def test_the_scopes_read_and_backup_allow_no_write_but_recording_a_backup() -> None:
     allowed = {name for name, operation in OPERATIONS.items() if {"read", "backup"} & set(operation.scopes)}
-    writes = {name for name in allowed if not name.startswith(("List", "Describe", "Find"))}
+    writes = {name for name in allowed if not name.startswith(("List", "Describe", "Find", "Get"))}
     assert writes == {"NodeStatus", "CreateBackup", "ReadBackup", "RecordBackup"}
 
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("scope", ["read", "backup", "daily"])
+@pytest.mark.parametrize("scope", ["read", "backup", "daily", "accounts"])
 async def test_a_scoped_key_is_denied_every_other_operation(tmp_path: Path, scope: str) -> None:
     """That includes KMS, IAM and STS operations in its own account. It doesn't count as the last operator key."""
     async with region_in_process(tmp_path) as region:
         await region.found("n0")
         async with client_of(region, "n0") as operator:
-            made = await operator.create_scoped_access_key(account=ACCOUNT, scope=scope)
+            most = 1 if scope == "accounts" else None
+            made = await operator.create_scoped_access_key(account=ACCOUNT, scope=scope, accounts_max=most)
             key = (await operator.create_key()).key_metadata.arn
             listed = {entry.access_key_id: entry.scope for entry in (await operator.list_access_keys()).access_keys}
             assert listed == {ACCESS_KEY.access_key_id: "all", made.access_key_id: scope}

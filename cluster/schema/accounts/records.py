@@ -10,7 +10,7 @@ from typing import Final
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
 from keycluster.cluster.schema.iam.identities import load_identity
 from keycluster.cluster.schema.iam.sessions import sources_of
-from keycluster.cluster.schema.keys.records import KeyRecord, load_key
+from keycluster.cluster.schema.keys.records import DueKind, KeyRecord, load_key, parse_due_row
 from keycluster.cluster.schema.keys.waiting_periods import wait_left_ns
 from keycluster.cluster.schema.multi_region.records import is_primary, is_restoring
 from keycluster.cluster.schema.records import Record, StateReader, Table, account_row, load
@@ -128,6 +128,12 @@ def is_being_swept(state: StateReader, account: AccountId) -> bool:
 def are_deletions_paused(state: StateReader, account: AccountId) -> bool:
     """Whether the account is suspended, or its keys' deletion dates haven't all moved since it was (rule A4)."""
     return is_suspended(state, account) or is_being_swept(state, account)
+
+
+def is_paused(state: StateReader, due_row: bytes) -> bool:
+    """Whether a row of `Table.DUE` is for the deletion of a suspended account's key."""
+    key = load_key(state, parse_due_row(due_row)[1]) if due_row[0] == DueKind.DELETION else None
+    return key is not None and is_suspended(state, key.account)
 
 
 def due_closure(state: StateReader, clock: ClockRecord, account: AccountId) -> SuspensionRecord | None:

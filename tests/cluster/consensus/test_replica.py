@@ -436,8 +436,8 @@ def test_digest_of_a_state_not_reached_yet_is_compared_later() -> None:
     replica_of(leader)._digest = b"another"
     world.run_for(400 * MILLISECOND)
     world.set_apply_hangs(follower.node, False)
-    with pytest.raises(StateDiverged):
-        world.run_for(5 * MILLISECOND)
+    world.run_for(5 * MILLISECOND)
+    assert replica_of(follower).divergence.dispute is not None
 
 
 # Parameters

@@ -23,6 +23,7 @@ from tests.support.policy_region import allow, deny
 
 ROOT, OTHER_ROOT = (f"arn:aws:iam::{account}:root" for account in (ACCOUNT, OTHER))
 EVERYTHING, OTHER_THINGS = allow("*"), allow("kms:Sign")
+KINDS = (LimitKind.BOUNDARY, LimitKind.SESSION)
 
 
 def limit(kind, *statements):
@@ -39,7 +40,7 @@ def ask(who, on_key, own=(), limits=(), *, grant="", action="kms:Encrypt", **val
     )
 
 
-@pytest.mark.parametrize("kind", LimitKind)
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("who", "named", "is_limited"),
     [
@@ -64,7 +65,7 @@ def test_a_limit_applies_unless_the_key_policy_names_the_caller_within_its_accou
     assert (denied.allowed, denied.reason, denied.limit, denied.statement) == (False, Reason.DENIED, kind, 2)
 
 
-@pytest.mark.parametrize("kind", LimitKind)
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_limit_grants_nothing_and_restricts_grants(kind):
     assert ask("app", DEFAULT, [], [limit(kind, EVERYTHING)]).reason is Reason.NO_IDENTITY_POLICY
     assert ask("app", DEFAULT, [], [limit(kind, EVERYTHING)], grant="g").reason is Reason.GRANTED
@@ -135,7 +136,7 @@ KEY_POLICIES = st.lists(
     min_size=1,
     max_size=3,
 )
-LIMIT = st.builds(lambda kind, some: limit(kind, *some), st.sampled_from(LimitKind), POLICIES)
+LIMIT = st.builds(lambda kind, some: limit(kind, *some), st.sampled_from(KINDS), POLICIES)
 LIMITS = st.lists(LIMIT, max_size=2)
 EXAMPLES = settings(max_examples=3_000 if FULL else 60, deadline=None)
 

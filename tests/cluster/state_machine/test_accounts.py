@@ -30,7 +30,7 @@ from keycluster.cluster.wire import admin
 from keycluster.node.operations.maintenance import Maintenance
 from tests.support.cluster.recovery_commands import restore
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.support.identity_machine import MAY_TAKE_ROLES, IdentityMachine, trust_policy
+from tests.support.identity_machine import IdentityMachine, trust_policy
 from tests.support.key_machine import OPERATOR_KEY, OTHER_KEY, caller_of, new_access_key
 
 DAY = 86_400
@@ -129,8 +129,7 @@ def test_the_scope_accounts_creates_its_number_of_accounts_with_random_ids(machi
 
 def test_a_suspension_stops_sessions_in_other_accounts_and_roles_for_others(machine):
     machine.ok(machine.new_role("guest", trust_policy=trust_policy({"AWS": ACCOUNT})), caller=machine.other)
-    machine.create_user("alice", policy=MAY_TAKE_ROLES)
-    alice = machine.caller_with(machine.create_access_key("alice"))
+    alice = machine.traveller()
 
     def visit():
         return machine.new_session("guest", role_arn=f"arn:aws:iam::{OTHER_ACCOUNT}:role/guest")
@@ -143,7 +142,8 @@ def test_a_suspension_stops_sessions_in_other_accounts_and_roles_for_others(mach
     machine.ok(SuspendAccount(OTHER_ACCOUNT))
     machine.ok(ResumeAccounts((ACCOUNT,)))
     outcome = machine.apply(visit(), caller=alice)
-    assert outcome.error_code == DENIED and "suspended" not in outcome.error_message
+    assert outcome.error_code == DENIED
+    assert "suspended" not in outcome.error_message
     assert (outcome.denial.account, outcome.denial.reason) == (OTHER_ACCOUNT, "SUSPENDED")
     machine.ok(ResumeAccounts((OTHER_ACCOUNT,)))
     machine.ok(visit(), caller=alice)
@@ -177,8 +177,7 @@ def test_a_closure_erases_all_but_operators_keys_and_its_own_evidence(machine):
     machine.ok(CreateAccessKey(new_access_key("AKIAROOT000000000000", ACCOUNT)))
     for number in range(40):
         machine.create_key()
-        machine.create_user(f"user{number}", policy=MAY_TAKE_ROLES)
-        machine.create_access_key(f"user{number}")
+        machine.traveller(f"user{number}")
         machine.ok(machine.new_role(f"role{number}"))
     kept = machine.create_key(caller=machine.other).key_id
     machine.ok(CloseAccount(ACCOUNT, 7))
@@ -192,7 +191,8 @@ def test_a_closure_erases_all_but_operators_keys_and_its_own_evidence(machine):
     left = {Table(table) for table, some in rows.items() if any(row.startswith(ACCOUNT.encode()) for row in some)}
     assert left == {Table.ACCOUNTS, Table.SUSPENSIONS, Table.IDENTITY_COUNTS}
     assert set(rows[Table.ACCESS_KEYS]) == {OPERATOR_KEY.encode(), OTHER_KEY.encode()}
-    assert list(rows[Table.KEYS]) == [kept.encode()] and not {Table.IDENTITIES, Table.DUE} & rows.keys()
+    assert list(rows[Table.KEYS]) == [kept.encode()]
+    assert not {Table.IDENTITIES, Table.DUE} & rows.keys()
     for reuse in (ResumeAccounts((ACCOUNT,)), CreateAccessKey(new_access_key("AKIAROOT000000000001", ACCOUNT))):
         assert machine.code(reuse) == "ConflictException"
     assert machine.code(creation(account=ACCOUNT, is_chosen=True)) == "AlreadyExistsException"
@@ -234,7 +234,7 @@ def test_a_closure_that_fast_clocks_dated_ends_after_its_period(machine):
 def test_an_unconfirmed_restore_erases_nothing(machine):
     key_id = machine.create_key(caller=machine.other).key_id
     machine.ok(CloseAccount(OTHER_ACCOUNT, 7))
-    restore(machine)
+    machine.ok(restore(machine), caller=machine.region_speaks)
     machine.pass_time(30 * DAY)
     maintain(machine)
     date = load_suspension(machine.state, OTHER_ACCOUNT).closes_at

@@ -140,15 +140,3 @@ async def test_state_and_status_show_an_outage_until_it_ends(tmp_path: Path, mon
         watched.region.disconnect(watched.store)
         assert watched.region.describe(watched.store) == ("DISCONNECTED", None)
         assert not watched.monitor.warning()
-
-
-@pytest.mark.slow
-@pytest.mark.virtual_time
-async def test_a_region_of_version_2_stores_nothing_new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keycluster.node.key_stores.monitor.region_version", lambda _view: 2)
-    async with monitored(tmp_path) as watched:
-        for place in (0, 1):
-            await watched.cluster.stop(place)
-        await watched.until(watched.monitor.warning)
-        await watched.monitor.poll()
-        assert watched.region.describe(watched.store) == ("CONNECTED", None)

@@ -1,14 +1,14 @@
 """Request handlers for the guardrail, and for resetting a key's policy."""
 
 import json
-from fnmatch import fnmatchcase
 from typing import Final
 
 import msgspec
 
 from keycluster.cluster.authorisation.assuming import TAG_SESSION
 from keycluster.cluster.authorisation.resolve import key_arn
-from keycluster.cluster.policies.elements import strings
+from keycluster.cluster.policies.budget import READ_STEPS_MAX, Meter, OverBudget
+from keycluster.cluster.policies.elements import read_actions, strings
 from keycluster.cluster.schema.accounts.guardrail import ResetKeyPolicy, SetGuardrail, load_guardrail
 from keycluster.cluster.schema.iam.instance_profiles import PASS_ROLE
 from keycluster.cluster.schema.keys.records import load_key
@@ -17,10 +17,11 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.state_machine.accounts.guardrail import check_guardrail
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import MalformedPolicyDocumentException, NotFoundException
+from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException, NotFoundException
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 from keycluster.node.operations.handlers.audit.trails import TRAIL_HANDLERS
 
+_CHECK_STEPS_MAX: Final = 10 * READ_STEPS_MAX
 _UNGUARDED: Final = ("sts:GetCallerIdentity", "ListNodes")
 """No policy decides these, because clients need them to connect."""
 _OPERATIONS: Final = (*OPERATIONS.values(), *(operation for operation, _, _ in TRAIL_HANDLERS))
@@ -44,17 +45,21 @@ async def set_guardrail(node: OperatorContext, call: OperatorCall) -> msgspec.St
     """Checks the policy before it proposes it, so that no officers are asked to approve an invalid one."""
     if text := call.request.policy:
         await node.read(lambda view: check_guardrail(view, text, node.context.region_record.version))
-        _check_actions(text)
+        try:
+            _check_actions(text)
+        except OverBudget:
+            raise LimitExceededException("The guardrail has too many actions with wildcards") from None
     await node.propose(call, SetGuardrail(text or None))
     return admin.SetGuardrailResponse()
 
 
 def _check_actions(text: str) -> None:
     """Rejects a Deny that could never apply. `apply` can't, because the list of actions grows with each release."""
-    statements = json.loads(text)["Statement"]
+    statements, meter = json.loads(text)["Statement"], Meter(_CHECK_STEPS_MAX)
     for number, statement in enumerate(statements if isinstance(statements, list) else [statements], 1):
         for pattern in strings(statement.get("Action", [])):
-            if not any(fnmatchcase(action, pattern.lower()) for action in _ACTIONS):
+            matcher = read_actions([pattern], meter)
+            if not any(matcher.matches(action, meter) for action in _ACTIONS):
                 raise MalformedPolicyDocumentException(
                     f"Statement {number}: {json.dumps(pattern[:100])} matches no action that a guardrail can deny"
                 )

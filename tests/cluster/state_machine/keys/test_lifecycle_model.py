@@ -63,6 +63,7 @@ SCANNED = {
     Table.SESSION_ENDS: 1,
     Table.REVOCATIONS: 1,
     Table.KEY_GRANTS: 1,
+    Table.ACCOUNT_SWEEPS: 1,
     Table.UNARCHIVED: RELEASED_KEYS_MAX,
 }
 """The number of rows that one entry may scan. `Tick` expires requests and sessions, drops deleted keys' grants, and

@@ -73,6 +73,9 @@ class Scene:
     def service(self) -> Fields:
         return {"AWSServiceName": self.operate("RegisterService", Name=self.node.name())["Principal"]}
 
+    def account(self) -> str:
+        return self.operate("CreateAccount", Name=self.node.name().lower())["Account"]
+
     def token(self) -> str:
         self.operate("RegisterIssuer", Url=URL, Audiences=[AUDIENCE], Keys=key_set(ISSUER))
         return ISSUER.token(ISSUER.claims(self.node.server.context.consensus.cluster_time()))
@@ -98,6 +101,11 @@ def _on_link(scene: Scene, **fields: Any) -> Prepared:
 def _organisation_account(scene: Scene) -> Prepared:
     scene.operate("AddAccountToOrganisation", Account=OWNER, OrganisationId="o-a1b2c3d4e5")
     return Prepared({"Account": OWNER})
+
+
+def _reset_key_policy(scene: Scene) -> Prepared:
+    key = scene.ask("CreateKey")["KeyMetadata"]["Arn"]
+    return Prepared({"KeyId": key}, (key,))
 
 
 def _on_key(operation: str, scene: Scene) -> Prepared:
@@ -356,6 +364,16 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "CreateScopedAccessKey": _fixed(Account="444444444444", Scope="read"),
     "DeactivateAccessKey": _access_key,
     "DescribeAccount": _fixed(Account=OWNER),
+    "CreateAccount": lambda scene: Prepared({"Name": scene.node.name().lower()}),
+    "NameAccount": _fixed(Account=OWNER, Name="owner"),
+    "ListAccounts": _fixed(),
+    "ListAccountDependents": _fixed(Account=OWNER),
+    "SuspendAccount": lambda scene: Prepared({"Account": scene.account()}),
+    "ResumeAccounts": lambda scene: Prepared({"Accounts": [scene.account()]}),
+    "CloseAccount": lambda scene: Prepared({"Account": scene.account()}),
+    "GetGuardrail": _fixed(),
+    "SetGuardrail": _fixed(Policy=""),
+    "ResetKeyPolicy": _reset_key_policy,
     "SetAccountQuota": _fixed(Account=OWNER, KeysMax=5_000),
     "SetRecoveryKey": _recovery_key,
     "CreateBackup": _with_recovery_key,
