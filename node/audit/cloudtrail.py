@@ -77,6 +77,7 @@ _OURS: Final = frozenset(
         "ActivateDomainKey",
         "RetireDomainKey",
         "CorrectTime",
+        "EraseAccount",
         "ActivateAuthorities",
         "UpdateIssuerKeys",
         "ActivateRegionLink",
