@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import (
@@ -27,6 +27,7 @@ from keycluster.cluster.policies import (
 )
 from keycluster.cluster.policies.budget import SERVING, Meter, OverBudget
 from keycluster.cluster.policies.document import CURRENT
+from keycluster.cluster.policies.language_versions import current_statements
 from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.schema.iam.identities import UNIQUE_ID_PATTERN
 from keycluster.cluster.wire.arn import account_of
@@ -50,7 +51,6 @@ NO_POLICY: Final = ""
 _ADMINISTRATOR: Final = (
     '{"Version":"2012-10-17","Statement":{"Effect":"Allow","Action":"kms:PutKeyPolicy","Resource":"*"}}'
 )
-_WITH_VARIABLES: Final = ("Resource", "NotResource", "Condition")
 _NOTHING: Final = {PolicyKind.KEY: "kms:ListKeys", PolicyKind.TRUST: "sts:AssumeRole"}
 """Actions for a placeholder Deny. A policy needs a statement, and this one has no effect if nothing is allowed."""
 
@@ -250,12 +250,7 @@ class Narrowing:
         if text == NO_POLICY:
             return []
         read_policy(text, self.kind, SERVING.for_stored_policy())
-        document = json.loads(text, parse_int=str, parse_float=str)
-        statements = document["Statement"]
-        listed = statements if isinstance(statements, list) else [statements]
-        if document.get("Version") != CURRENT:
-            listed = [one | {name: _escaped(one[name]) for name in one.keys() & _WITH_VARIABLES} for one in listed]
-        return [Statement.read(statement, self.partition, meter) for statement in listed]
+        return [Statement.read(statement, self.partition, meter) for statement in current_statements(text)]
 
     def _write(self, statements: Sequence[Statement], meter: Meter) -> str:
         if not statements and self.kind is PolicyKind.IDENTITY:
@@ -288,15 +283,6 @@ def _metered() -> Iterator[Meter]:
 
 def unique_ids_in(text: str) -> set[str]:
     return {found[0] for found in UNIQUE_ID_PATTERN.finditer(text)}
-
-
-def _escaped(element: Any) -> Any:
-    """Keeps `${` literal when an element moves to the version of the policy language that has variables."""
-    if isinstance(element, dict):
-        return {name: _escaped(value) for name, value in element.items()}
-    if isinstance(element, list):
-        return [_escaped(value) for value in element]
-    return element.replace("${", "${$}{") if isinstance(element, str) else element
 
 
 def _blocks(statement: Statement) -> bool:

@@ -17,7 +17,7 @@ from keycluster.cluster.wire.iam import Tag
 from keycluster.node.audit_tools.reading.catalogue import WRITES
 from keycluster.node.audit_tools.replay.plan import MARGIN
 from tests.support.policy_region import allow, policy
-from tests.support.region import every_iam_write
+from tests.support.region import every_account_write, every_iam_write
 from tests.support.region.every_write import ACCOUNT, DROPPED_URL, KEPT_URL, Scene
 from tests.support.region.machines import WAIT_S_MAX, Machines
 
@@ -169,6 +169,7 @@ def check_the_tables(machines, writes):
     short, whole = machines.run(*CONFIRM), machines.run(*CONFIRM, "--list-all")
     assert all(write["EventId"] in whole for write in writes)
     assert all(write["EventId"] in short for write in writes if write["Status"] == "to replay")
+    assert all(f"left to you: {name}" in short for name in ("CreateAccount", "ResumeAccounts"))
     assert not any(write["EventId"] in short for write in writes if write["Operation"].startswith("sts:"))
 
 
@@ -206,6 +207,8 @@ async def remove_node(scene):
 
 
 async def check_keys(scene):
+    async with scene.client() as operator:
+        await every_account_write.check_restored(operator, scene.unreachable_key)
     async with scene.client("root") as root:
         await every_iam_write.check_restored(root.iam)
         found = {

@@ -65,7 +65,11 @@ DECLARATIONS: Final = (
         recorded={"policy": lambda body: body.policy},
         resources=(),
         details=no_details,
-        restore=AfterRestore(Effect.BOTH, has_steps=False),
+        restore=AfterRestore(
+            Effect.BOTH,
+            has_steps=True,
+            advice="the replay removes no statement: set the last guardrail again if it had fewer",
+        ),
     ),
     write(
         ResetKeyPolicy,
@@ -82,6 +86,8 @@ DECLARATIONS: Final = (
         recorded={"key_id": lambda body: body.key_id},
         resources=(),
         details=no_details,
-        restore=AfterRestore(Effect.BOTH, has_steps=False),
+        restore=AfterRestore(
+            Effect.BOTH, has_steps=True, advice="the replay only narrows the key's policy: reset it again"
+        ),
     ),
 )

@@ -104,7 +104,11 @@ DECLARATIONS: Final = (
         },
         resources=(),
         details=no_details,
-        restore=AfterRestore(Effect.GRANTS, has_steps=False, advice="the account is lost: create it again with its id"),
+        restore=AfterRestore(
+            Effect.GRANTS,
+            has_steps=False,
+            advice="the account is lost: unless it was closed, create it again with its id",
+        ),
     ),
     write(
         NameAccount,
@@ -157,7 +161,7 @@ DECLARATIONS: Final = (
         recorded={"account": lambda body: body.account},
         resources=(),
         details=no_details,
-        restore=AfterRestore(Effect.REVOKES, has_steps=False),
+        restore=AfterRestore(Effect.REVOKES, has_steps=True),
     ),
     write(
         ResumeAccounts,
@@ -174,7 +178,11 @@ DECLARATIONS: Final = (
         recorded={"accounts": lambda body: body.accounts},
         resources=(),
         details=no_details,
-        restore=AfterRestore(Effect.GRANTS, has_steps=False),
+        restore=AfterRestore(
+            Effect.GRANTS,
+            has_steps=True,
+            advice="an account stays suspended if the backup has it so, or it was being closed: resume it again",
+        ),
     ),
     write(
         CloseAccount,
@@ -191,7 +199,7 @@ DECLARATIONS: Final = (
         recorded={"account": lambda body: body.account, "pending_window_in_days": lambda body: body.window_days},
         resources=(),
         details=no_details,
-        restore=AfterRestore(Effect.REVOKES, has_steps=False),
+        restore=AfterRestore(Effect.REVOKES, has_steps=True),
     ),
     unaudited_internal(EraseAccountRows, grows=False, cost=size_only),
     audited_internal(
@@ -201,6 +209,6 @@ DECLARATIONS: Final = (
         custody=False,
         event="EraseAccount",
         details=lambda body: {"Account": body.account},
-        restore=AfterRestore(Effect.REVOKES, has_steps=False),
+        restore=AfterRestore(Effect.REVOKES, has_steps=True),
     ),
 )

@@ -26,6 +26,8 @@ CHECK_ADMINISTRATOR: Final = "check-administrator"
 ROOT_MANAGES: Final = "root-manages"
 """With this name, NarrowKeyPolicy instead lets the account's root replace the key policy."""
 ADMINISTRATOR_STEPS: Final = (CHECK_ADMINISTRATOR, ROOT_MANAGES)
+BY_CLOSURE: Final = "closure"
+"""Marks the suspension that a closure brought. It is repeated even if the closure was cancelled (account rule A10)."""
 WITH_ID: Final = " id:"
 """May follow a principal's ARN in a replayed policy, with the unique id that the ARN stood for. No ARN has a space."""
 BY_ID: Final = "id:"
@@ -74,8 +76,20 @@ class Revocation(StrEnum):
     SET_IAM_TAG = "SetIamTag"  # holder or policy ARN, tag key, tag value or None
     RENAME_USER = "RenameUser"  # holder, new name or -, new path or None
     LIMIT_SESSIONS = "LimitSessions"  # holder; `time` is the longest session, in seconds
+    SUSPEND_ACCOUNT = "SuspendAccount"  # account, `BY_CLOSURE` or -; `time` is the suspension's start
+    CLOSE_ACCOUNT = "CloseAccount"  # account, -, its name if the backup may lack that; `time` is the erasure's date
+    CANCEL_CLOSURE = "CancelClosure"  # account
+    POSTPONE_DELETIONS = "PostponeDeletions"  # account; `time` is the length of all its ended suspensions, in seconds
+    EXTEND_GUARDRAIL = "ExtendGuardrail"  # -, -, policy
 
 
+ACCOUNT_KINDS: Final = (
+    Revocation.SUSPEND_ACCOUNT,
+    Revocation.CLOSE_ACCOUNT,
+    Revocation.CANCEL_CLOSURE,
+    Revocation.POSTPONE_DELETIONS,
+    Revocation.EXTEND_GUARDRAIL,
+)
 NOUNS: Final = {
     Revocation.NARROW_USER_POLICY: "user",
     Revocation.DELETE_USER: "user",
@@ -105,6 +119,8 @@ class ReplayRevocation(Body, frozen=True, tag=210):
 
     @property
     def values_since(self) -> int:
+        if self.kind in ACCOUNT_KINDS:
+            return features.ACCOUNTS.since
         if self.kind is Revocation.DROP_REPLICA:
             return features.REPLICA_DROP_REPLAY.since
         return features.REVOCATION_REPLAY.since

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.issuer_claims import check_issuers
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
-from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.policies import Document, PolicyKind
 from keycluster.cluster.schema.accounts.guardrail import GuardrailRecord, ResetKeyPolicy, SetGuardrail
 from keycluster.cluster.schema.iam.services import key_manager
 from keycluster.cluster.schema.keys.records import load_key
@@ -26,6 +26,10 @@ def check_guardrail(state: StateReader, text: str, version: int) -> None:
     """Raises LimitExceededException or MalformedPolicyDocumentException."""
     document = read_new_policy(text, PolicyKind.IDENTITY, version)
     check_issuers(state, document, version)
+    check_only_denies(document)
+
+
+def check_only_denies(document: Document) -> None:
     for number, statement in enumerate(document.statements, 1):
         if not statement.is_deny:
             raise MalformedPolicyDocumentException(f"Statement {number} is an Allow, but a guardrail can only deny")

@@ -42,7 +42,7 @@ def resume_accounts(transition: Transition, body: ResumeAccounts) -> None:
             raise ConflictException(f"Account {account} can't be resumed, because its erasure has begun")
         put_suspension(transition, account, None)
         ran = now.running_ns - suspension.since.running_ns
-        _begin_sweep(transition, account, SweepRecord(max(ran, now.time - suspension.since.time), ran, now.running_ns))
+        begin_sweep(transition, account, SweepRecord(max(ran, now.time - suspension.since.time), ran, now.running_ns))
         transition.concerned.add(account)
 
 
@@ -61,7 +61,7 @@ def schedule_closure(transition: Transition, account: AccountId, date: ClusterTi
     """Suspends the account, and sets the date of its erasure. None cancels that, and leaves it suspended."""
     state = AccountState.SUSPENDED if date is None else AccountState.CLOSING
     put_suspension(transition, account, replace(_suspension(transition, account), state=state, closes_at=date))
-    _begin_sweep(transition, account, SweepRecord())
+    begin_sweep(transition, account, SweepRecord())
 
 
 def put_suspension(transition: Transition, account: AccountId, new: SuspensionRecord | None) -> None:
@@ -85,7 +85,7 @@ def _suspension(transition: Transition, account: AccountId) -> SuspensionRecord:
     return load_suspension(transition.state, account) or SuspensionRecord(AccountState.SUSPENDED, moment_of(transition))
 
 
-def _begin_sweep(transition: Transition, account: AccountId, sweep: SweepRecord) -> None:
+def begin_sweep(transition: Transition, account: AccountId, sweep: SweepRecord) -> None:
     store(transition.state, Table.ACCOUNT_SWEEPS, sweep_row(account, transition.index), sweep)
 
 

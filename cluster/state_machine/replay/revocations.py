@@ -60,12 +60,13 @@ from keycluster.cluster.state_machine.iam.organisations import check_membership,
 from keycluster.cluster.state_machine.iam.policy_holders import put_holder
 from keycluster.cluster.state_machine.iam.targets import Holder, holder_arn
 from keycluster.cluster.state_machine.keys import grants, imports
-from keycluster.cluster.state_machine.keys.descriptions import days_from
 from keycluster.cluster.state_machine.keys.material import put_material
 from keycluster.cluster.state_machine.multi_region.links import put_link
 from keycluster.cluster.state_machine.multi_region.replicas import drop_replica
 from keycluster.cluster.state_machine.region.access_keys import deactivate_access_key
 from keycluster.cluster.state_machine.replay import issuers
+from keycluster.cluster.state_machine.replay.accounts import ACCOUNT_FINDERS, replayed_pause_ns
+from keycluster.cluster.state_machine.replay.dates import is_later, replayed_date
 from keycluster.cluster.state_machine.replay.iam import IAM_FINDERS, Change, IamReplay, find_holder
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Handlers, Transition
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId
@@ -78,10 +79,6 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 
-DELETION_DAYS_MIN: Final = 7
-"""The minimum waiting period of a key deletion that is repeated after a restore, even if its date has passed."""
-SAME_DATE_NS: Final = 60 * SECOND
-"""The tolerance within which a deletion date from an audit record counts as equal to an earlier, stored one."""
 POLICY_KINDS: Final = {
     Revocation.NARROW_KEY_POLICY: PolicyKind.KEY,
     Revocation.NARROW_USER_POLICY: PolicyKind.IDENTITY,
@@ -125,6 +122,8 @@ def find_change(state: StateReader, region: RegionRecord, body: ReplayRevocation
         raise ValidationException("The command's time is malformed")
     if body.kind in IAM_FINDERS:
         return IAM_FINDERS[body.kind](IamReplay(state, region, body))
+    if body.kind in ACCOUNT_FINDERS:
+        return ACCOUNT_FINDERS[body.kind](state, region, body)
     return _FINDERS[body.kind](_Replay(state, region, body))
 
 
@@ -177,15 +176,19 @@ class _Replay:
 
         A deletion that is already scheduled is never moved to an earlier date.
         """
-        key, date = self._key, self._time
-        if key is None or (key.deletion_at is not None and date <= key.deletion_at + SAME_DATE_NS):
+        key = self._key
+        if key is None:
+            return None
+        # An earlier run of the replay may have postponed the account's other deletions already.
+        date = ClusterTime(min(self._time + replayed_pause_ns(self.state, self.region, key.account), TIME_MAX))
+        if not is_later(date, key.deletion_at):
             return None
         if key.state is KeyState.PENDING_REPLICA_DELETION:  # Its date is set when its last replica is gone.
             return None
 
         def schedule(transition: Transition) -> None:
-            earliest = days_from(transition.now, DELETION_DAYS_MIN) if key.deletion_at is None else date
-            transition.change_key(key, state=KeyState.PENDING_DELETION, deletion_at=max(date, earliest))
+            deletion_at = replayed_date(date, key.deletion_at, transition.now)
+            transition.change_key(key, state=KeyState.PENDING_DELETION, deletion_at=deletion_at)
 
         return Change(self._arn(key), schedule)
 

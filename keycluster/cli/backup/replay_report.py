@@ -104,6 +104,8 @@ class Review:
             yield "note: users and roles get their last tags, boundaries and names. They may then be allowed more"
         if any(task.step.kind is Revocation.SET_ORGANISATION for task in self.tasks(Status.TO_REPLAY)):
             yield "note: accounts are put into their last organisations. A policy that tests those may then allow more"
+        if any(task.step.kind is Revocation.POSTPONE_DELETIONS for task in self.tasks(Status.TO_REPLAY)):
+            yield "note: a resumed account's key deletions are postponed by the length of its suspensions"
         advice = Counter((write.record.event.operation, write.rule.advice) for write in listed if write.rule.advice)
         for (operation, text), count in advice.items():
             yield f"left to you: {operation} ({count:,}): {text}"
@@ -285,7 +287,11 @@ def _as_json(write: Write) -> dict[str, Any]:
 
 
 def target_of(record: WriteRecord) -> str:
-    named = (record.parameters.get(name) for name in TARGETS)
+    named = [record.parameters.get(name) for name in TARGETS]
+    if record.event.operation in ("CreateAccount", "EraseAccount"):  # The caller may not have named the id.
+        named = [record.response.get("account"), record.parameters.get("name")]
+    elif record.event.operation == "ResumeAccounts" and isinstance(accounts := record.parameters.get("accounts"), list):
+        named = accounts
     key = str(record.parameters.get("targetKeyId") or record.event.key).rpartition("/")[2]
     return " ".join(name for name in (key, *named) if isinstance(name, str) and name)
 

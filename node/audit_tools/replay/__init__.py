@@ -4,6 +4,9 @@ A revocation is an update that can take access away, such as disabling a key or 
 
 - `writes`: reads the writes since the backup from the audit trail
 - `effects`: classifies each API operation that writes, and turns its audit record into revocations
+- `steps`: the form of those revocations
+- `accounts`: the same as `effects` for accounts and the guardrail
+- `suspensions`: follows each account through its suspensions
 - `plan`: drops the revocations that a later write undid
 
 `region confirm-restore` runs these. Nodes apply each revocation (`node/operations/handlers/replay/revocations.py`),

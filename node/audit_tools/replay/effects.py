@@ -1,75 +1,21 @@
 """Converts a write's audit record to *steps*: the revocations to repeat if a restore from a backup lost that write."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from typing import Any, Final, NamedTuple
+from datetime import UTC, datetime
+from typing import Any, Final
 
 from keycluster.cluster.schema.declaration import Effect, handler_table
 from keycluster.cluster.schema.iam.issuers import discovery_digest
 from keycluster.cluster.schema.iam.oidc_providers import provider_url
 from keycluster.cluster.schema.iam.services import linked_role, name_in
 from keycluster.cluster.schema.operations import AUDITED_WRITES
-from keycluster.cluster.schema.replay.revocations import ADMINISTRATOR_STEPS, BY_ID, NOUNS, Revocation
+from keycluster.cluster.schema.replay.revocations import ADMINISTRATOR_STEPS, BY_ID, Revocation
+from keycluster.node.audit_tools.replay.accounts import ACCOUNT_STEPS
+from keycluster.node.audit_tools.replay.steps import Incomplete, Step, Steps, end_of_window, key_in, text_in, texts_in
 from keycluster.node.audit_tools.replay.writes import WriteRecord
 
-DELETION_DAYS_DEFAULT: Final = 30
 AWS_DATE: Final = "%b %d, %Y, %I:%M:%S %p"
-
-
-class Incomplete(Exception):
-    """An audit record lacks a field that is needed to repeat its write after a restore."""
-
-    def __init__(self, missing: str, steps: "Iterable[Step]" = ()) -> None:
-        """`steps` are those that can be repeated nevertheless."""
-        super().__init__(missing)
-        self.steps = tuple(steps)
-
-
-class Step(NamedTuple):
-    """One revocation to repeat after a restore, such as disabling a key.
-
-    It has the fields of a ReplayRevocation request.
-    """
-
-    kind: Revocation
-    target: str = ""
-    name: str = ""
-    value: str | None = None
-    account: str = ""
-    time: int | None = None
-    is_undo: bool = False
-    """Whether the write re-grants the access that this revocation removes. Such a step is never replayed."""
-
-    @property
-    def slot(self) -> tuple[str, ...]:
-        """Identifies the setting that this revocation changes, such as one key's policy or one alias.
-
-        If several revocations change the same setting, the latest one supersedes the others.
-        """
-        name = "" if self.kind in (Revocation.NARROW_ISSUER, Revocation.SET_ORGANISATION) else self.name
-        target = self.target
-        if self.kind in NOUNS or target.startswith(("user/", "role/", "group/")):  # Their names ignore case.
-            target, name = target.lower(), name.lower() if self.kind in _CASELESS_NAMES else name
-        if self.kind is Revocation.SET_BOUNDARY:
-            name = ""
-        if self.kind is Revocation.RENAME_USER:
-            name = "name" if name else "path"
-        return _SLOTS.get(self.kind, self.kind), self.account, target, name
-
-
-_SLOTS: Final = {
-    Revocation.CANCEL_KEY_DELETION: Revocation.SCHEDULE_KEY_DELETION,
-    Revocation.EXPIRE_KEY_MATERIAL: Revocation.DELETE_KEY_MATERIAL,
-    Revocation.NARROW_ISSUER: Revocation.DEREGISTER_ISSUER,
-    Revocation.DELETE_POLICY: Revocation.NARROW_MANAGED_POLICY,
-    Revocation.COPY_POLICY_DENIALS: Revocation.DETACH_POLICY,
-    Revocation.COPY_GROUP_DENIALS: Revocation.LEAVE_GROUP,
-}
-_CASELESS_NAMES: Final = (Revocation.LEAVE_GROUP, Revocation.COPY_GROUP_DENIALS, Revocation.SET_IAM_TAG)
-
-Steps = Callable[[WriteRecord], Iterable[Step]]
-"""A function that turns a record into steps. It may raise `Incomplete`."""
 
 
 def _no_steps(_record: WriteRecord) -> Iterable[Step]:
@@ -86,34 +32,6 @@ class Rule:
     """The manual action that remains after the restore, if any."""
 
 
-# Fields of records.
-
-
-def _text(fields: Any, name: str) -> str:
-    value = fields.get(name) if isinstance(fields, dict) else None
-    if not isinstance(value, str):
-        raise Incomplete(name)
-    return value
-
-
-def _texts(fields: dict[str, Any], name: str) -> list[str]:
-    values = fields.get(name)
-    if not isinstance(values, list) or not all(isinstance(value, str) for value in values):
-        raise Incomplete(name)
-    return values
-
-
-def _key(record: WriteRecord, name: str = "keyId") -> str:
-    """Returns the id of the KMS key that a write's audit record names.
-
-    No alias has to be resolved, because the API operations handled here don't accept aliases.
-    """
-    named = record.parameters.get(name) or record.event.key
-    if not isinstance(named, str) or not named:
-        raise Incomplete(name)
-    return named.rpartition("/")[2]
-
-
 def _account(record: WriteRecord) -> str:
     return record.event.recipient_account_id
 
@@ -126,19 +44,15 @@ def _seconds(time: datetime) -> int:
 
 
 def _on_key(kind: Revocation, *, is_undo: bool = False) -> Steps:
-    return lambda record: [Step(kind, _key(record), is_undo=is_undo)]
+    return lambda record: [Step(kind, key_in(record), is_undo=is_undo)]
 
 
 def _schedule_deletion(record: WriteRecord) -> Iterable[Step]:
-    days = record.parameters.get("pendingWindowInDays") or DELETION_DAYS_DEFAULT
-    if not isinstance(days, int) or not 0 < days <= DELETION_DAYS_DEFAULT:
-        raise Incomplete("pendingWindowInDays")
-    date = _seconds(record.event.event_time) + timedelta(days=days) // timedelta(seconds=1)
-    return [Step(Revocation.SCHEDULE_KEY_DELETION, _key(record), time=date)]
+    return [Step(Revocation.SCHEDULE_KEY_DELETION, key_in(record), time=end_of_window(record))]
 
 
 def _delete_key(record: WriteRecord) -> Iterable[Step]:
-    return [Step(Revocation.SCHEDULE_KEY_DELETION, _key(record), time=_seconds(record.event.event_time))]
+    return [Step(Revocation.SCHEDULE_KEY_DELETION, key_in(record), time=_seconds(record.event.event_time))]
 
 
 def _cancel_deletion(record: WriteRecord) -> Iterable[Step]:
@@ -146,7 +60,7 @@ def _cancel_deletion(record: WriteRecord) -> Iterable[Step]:
 
     The original call left the key disabled, but the backup may have the key enabled.
     """
-    return [Step(Revocation.CANCEL_KEY_DELETION, _key(record)), Step(Revocation.DISABLE_KEY, _key(record))]
+    return [Step(Revocation.CANCEL_KEY_DELETION, key_in(record)), Step(Revocation.DISABLE_KEY, key_in(record))]
 
 
 def _material(record: WriteRecord) -> str:
@@ -159,7 +73,7 @@ def _material(record: WriteRecord) -> str:
 
 
 def _delete_material(record: WriteRecord) -> Iterable[Step]:
-    return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), _material(record))]
+    return [Step(Revocation.DELETE_KEY_MATERIAL, key_in(record), _material(record))]
 
 
 def _import_material(record: WriteRecord) -> Iterable[Step]:
@@ -170,16 +84,16 @@ def _import_material(record: WriteRecord) -> Iterable[Step]:
     apply the later import's expiry date, if any, which may be earlier than the date in the backup.
     """
     if record.parameters.get("validTo") is None:
-        return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), _material(record), is_undo=True)]
+        return [Step(Revocation.DELETE_KEY_MATERIAL, key_in(record), _material(record), is_undo=True)]
     try:
-        expiry = datetime.strptime(_text(record.parameters, "validTo"), AWS_DATE).replace(tzinfo=UTC)
+        expiry = datetime.strptime(text_in(record.parameters, "validTo"), AWS_DATE).replace(tzinfo=UTC)
     except ValueError:
         raise Incomplete("validTo") from None
-    return [Step(Revocation.EXPIRE_KEY_MATERIAL, _key(record), _material(record), time=_seconds(expiry))]
+    return [Step(Revocation.EXPIRE_KEY_MATERIAL, key_in(record), _material(record), time=_seconds(expiry))]
 
 
 def _put_key_policy(record: WriteRecord) -> Iterable[Step]:
-    return [Step(Revocation.NARROW_KEY_POLICY, _key(record), value=_text(record.parameters, "policy"))]
+    return [Step(Revocation.NARROW_KEY_POLICY, key_in(record), value=text_in(record.parameters, "policy"))]
 
 
 def _create_grant(record: WriteRecord) -> Iterable[Step]:
@@ -190,31 +104,31 @@ def _create_grant(record: WriteRecord) -> Iterable[Step]:
     valid.
     """
     grant_id = record.response.get("grantId")
-    return [Step(Revocation.REVOKE_GRANT, _key(record), grant_id, is_undo=True)] if isinstance(grant_id, str) else []
+    return [Step(Revocation.REVOKE_GRANT, key_in(record), grant_id, is_undo=True)] if isinstance(grant_id, str) else []
 
 
 def _revoke_grant(record: WriteRecord) -> Iterable[Step]:
-    return [Step(Revocation.REVOKE_GRANT, _key(record), _text(record.parameters, "grantId"))]
+    return [Step(Revocation.REVOKE_GRANT, key_in(record), text_in(record.parameters, "grantId"))]
 
 
 def _tag(record: WriteRecord) -> Iterable[Step]:
     tags = record.parameters.get("tags")
     if not isinstance(tags, list) or not tags:
         raise Incomplete("tags")
-    return [Step(Revocation.SET_TAG, _key(record), _text(tag, "tagKey"), _text(tag, "tagValue")) for tag in tags]
+    return [Step(Revocation.SET_TAG, key_in(record), text_in(tag, "tagKey"), text_in(tag, "tagValue")) for tag in tags]
 
 
 def _untag(record: WriteRecord) -> Iterable[Step]:
-    return [Step(Revocation.SET_TAG, _key(record), name) for name in _texts(record.parameters, "tagKeys")]
+    return [Step(Revocation.SET_TAG, key_in(record), name) for name in texts_in(record.parameters, "tagKeys")]
 
 
 def _set_alias(record: WriteRecord) -> Iterable[Step]:
-    alias, key = _text(record.parameters, "aliasName"), _key(record, "targetKeyId")
+    alias, key = text_in(record.parameters, "aliasName"), key_in(record, "targetKeyId")
     return [Step(Revocation.SET_ALIAS, alias, value=key, account=_account(record))]
 
 
 def _delete_alias(record: WriteRecord) -> Iterable[Step]:
-    return [Step(Revocation.SET_ALIAS, _text(record.parameters, "aliasName"), account=_account(record))]
+    return [Step(Revocation.SET_ALIAS, text_in(record.parameters, "aliasName"), account=_account(record))]
 
 
 # Users, roles and access keys.
@@ -229,8 +143,8 @@ def _on_identity(kind: Revocation, owner: str, *, name: str = "", value: str = "
 
     def steps(record: WriteRecord) -> Iterable[Step]:
         asked = record.parameters
-        document = _text(asked, value) if value else None
-        return [Step(kind, _text(asked, owner), name and _text(asked, name), document, _account(record))]
+        document = text_in(asked, value) if value else None
+        return [Step(kind, text_in(asked, owner), name and text_in(asked, name), document, _account(record))]
 
     return steps
 
@@ -244,7 +158,7 @@ def _create_identity(kind: Revocation, noun: str) -> Steps:
 
     def steps(record: WriteRecord) -> Iterable[Step]:
         try:
-            name, unique_id = _text(record.parameters, f"{noun}Name"), _text(record.response.get(noun), f"{noun}Id")
+            name, unique_id = text_in(record.parameters, f"{noun}Name"), text_in(record.response.get(noun), f"{noun}Id")
         except Incomplete:
             return []
         return [Step(kind, name, value=unique_id, account=_account(record), is_undo=True)]
@@ -253,17 +167,17 @@ def _create_identity(kind: Revocation, noun: str) -> Steps:
 
 
 def _let_service_in(record: WriteRecord) -> Iterable[Step]:
-    role = linked_role(name_in(_text(record.parameters, "awsServiceName")))
+    role = linked_role(name_in(text_in(record.parameters, "awsServiceName")))
     return [Step(Revocation.DELETE_ROLE, role, account=_account(record), is_undo=True)]
 
 
 def _update_access_key(record: WriteRecord) -> Iterable[Step]:
-    access_key_id, status = _text(record.parameters, "accessKeyId"), _text(record.parameters, "status")
+    access_key_id, status = text_in(record.parameters, "accessKeyId"), text_in(record.parameters, "status")
     return [Step(Revocation.SUSPEND_ACCESS_KEY, access_key_id, is_undo=status == "Active")]
 
 
 def _named_by(kind: Revocation, parameter: str) -> Steps:
-    return lambda record: [Step(kind, _text(record.parameters, parameter))]
+    return lambda record: [Step(kind, text_in(record.parameters, parameter))]
 
 
 # Managed policies, groups, boundaries and IAM's tags.
@@ -271,7 +185,7 @@ def _named_by(kind: Revocation, parameter: str) -> Steps:
 
 def _holder(record: WriteRecord, noun: str) -> str:
     asked = record.parameters
-    return _text(asked, "policyArn") if noun == "policy" else f"{noun}/{_text(asked, f'{noun}Name')}"
+    return text_in(asked, "policyArn") if noun == "policy" else f"{noun}/{text_in(asked, f'{noun}Name')}"
 
 
 def _on_holder(kind: Revocation, noun: str, name: str = "", *, is_undo: bool = False) -> Steps:
@@ -285,14 +199,14 @@ def _on_holder(kind: Revocation, noun: str, name: str = "", *, is_undo: bool = F
     """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
-        named = name and _text(record.parameters, name)
+        named = name and text_in(record.parameters, name)
         return [Step(kind, _holder(record, noun), named, account=_account(record), is_undo=is_undo)]
 
     return steps
 
 
 def _new_default(record: WriteRecord, arn: str, fields: dict[str, Any]) -> Iterable[Step]:
-    return [Step(Revocation.NARROW_MANAGED_POLICY, arn, value=_text(fields, _DOCUMENT), account=_account(record))]
+    return [Step(Revocation.NARROW_MANAGED_POLICY, arn, value=text_in(fields, _DOCUMENT), account=_account(record))]
 
 
 def _create_policy(record: WriteRecord) -> Iterable[Step]:
@@ -301,7 +215,7 @@ def _create_policy(record: WriteRecord) -> Iterable[Step]:
     If a policy was deleted and recreated after a backup, restoring the backup brings back the old policy. The step
     removes any of the old policy's permissions that the new one doesn't allow.
     """
-    return _new_default(record, _text(record.response.get("policy"), "arn"), record.parameters)
+    return _new_default(record, text_in(record.response.get("policy"), "arn"), record.parameters)
 
 
 def _create_policy_version(record: WriteRecord) -> Iterable[Step]:
@@ -321,7 +235,7 @@ def _tag_iam(noun: str) -> Steps:
         )
         if not isinstance(tags, list):
             raise Incomplete("tags")
-        return [step._replace(name=_text(tag, "key"), value=_text(tag, "value")) for tag in tags]
+        return [step._replace(name=text_in(tag, "key"), value=text_in(tag, "value")) for tag in tags]
 
     return steps
 
@@ -329,7 +243,7 @@ def _tag_iam(noun: str) -> Steps:
 def _untag_iam(noun: str) -> Steps:
     def steps(record: WriteRecord) -> Iterable[Step]:
         step = Step(Revocation.SET_IAM_TAG, _holder(record, noun), account=_account(record))
-        return [step._replace(name=key) for key in _texts(record.parameters, "tagKeys")]
+        return [step._replace(name=key) for key in texts_in(record.parameters, "tagKeys")]
 
     return steps
 
@@ -339,10 +253,10 @@ def _update_user(record: WriteRecord) -> Iterable[Step]:
 
     The steps are separate because a later write may change just the name, or just the path.
     """
-    asked, target = record.parameters, f"user/{BY_ID}{_text(record.response, 'userId')}"
+    asked, target = record.parameters, f"user/{BY_ID}{text_in(record.response, 'userId')}"
     step = Step(Revocation.RENAME_USER, target, account=_account(record))
-    renamed = [step._replace(name=_text(asked, "newUserName"))] if "newUserName" in asked else []
-    return renamed + ([step._replace(value=_text(asked, "newPath"))] if "newPath" in asked else [])
+    renamed = [step._replace(name=text_in(asked, "newUserName"))] if "newUserName" in asked else []
+    return renamed + ([step._replace(value=text_in(asked, "newPath"))] if "newPath" in asked else [])
 
 
 def _update_role(record: WriteRecord) -> Iterable[Step]:
@@ -375,12 +289,12 @@ def _holder_steps(noun: str) -> dict[str, Steps]:
 def _register_issuer(record: WriteRecord) -> Iterable[Step]:
     shown, discovery = record.response, record.response.get("discovery")
     if isinstance(discovery, dict):
-        hosts, cas = _texts(discovery, "allowedHosts"), _texts(discovery, "caFingerprints")
-        trusted = discovery_digest(_text(discovery, "documentUrl"), hosts, cas)
+        hosts, cas = texts_in(discovery, "allowedHosts"), texts_in(discovery, "caFingerprints")
+        trusted = discovery_digest(text_in(discovery, "documentUrl"), hosts, cas)
     else:
-        trusted = "\n".join(_texts(shown, "keySha256"))
-    audiences = _texts(record.parameters if "audiences" in record.parameters else shown, "audiences")
-    return [Step(Revocation.NARROW_ISSUER, _text(record.parameters, "url"), trusted, "\n".join(audiences))]
+        trusted = "\n".join(texts_in(shown, "keySha256"))
+    audiences = texts_in(record.parameters if "audiences" in record.parameters else shown, "audiences")
+    return [Step(Revocation.NARROW_ISSUER, text_in(record.parameters, "url"), trusted, "\n".join(audiences))]
 
 
 def _create_provider(record: WriteRecord) -> Iterable[Step]:
@@ -389,15 +303,15 @@ def _create_provider(record: WriteRecord) -> Iterable[Step]:
     That write can revoke access, because the provider's client ids replace the audiences that the account accepted
     before.
     """
-    url, account = _text(record.parameters, "url"), _account(record)
-    client_ids = _texts(record.parameters, "clientIdList") if "clientIdList" in record.parameters else []
+    url, account = text_in(record.parameters, "url"), _account(record)
+    client_ids = texts_in(record.parameters, "clientIdList") if "clientIdList" in record.parameters else []
     added = [Step(Revocation.REMOVE_CLIENT_ID, url, one, account=account, is_undo=True) for one in client_ids]
     return [Step(Revocation.NARROW_PROVIDER, url, value="\n".join(client_ids), account=account), *added]
 
 
 def _on_provider(kind: Revocation, name: str = "", *, is_undo: bool = False) -> Steps:
     def steps(record: WriteRecord) -> Iterable[Step]:
-        named = name and _text(record.parameters, name)
+        named = name and text_in(record.parameters, name)
         return [Step(kind, _provider(record), named, account=_account(record), is_undo=is_undo)]
 
     return steps
@@ -405,22 +319,24 @@ def _on_provider(kind: Revocation, name: str = "", *, is_undo: bool = False) -> 
 
 def _tag_provider(record: WriteRecord) -> Iterable[Step]:
     tags, step = record.parameters.get("tags") or [], Step(Revocation.SET_PROVIDER_TAG, _provider(record))
-    return [step._replace(name=_text(tag, "key"), value=_text(tag, "value"), account=_account(record)) for tag in tags]
+    return [
+        step._replace(name=text_in(tag, "key"), value=text_in(tag, "value"), account=_account(record)) for tag in tags
+    ]
 
 
 def _untag_provider(record: WriteRecord) -> Iterable[Step]:
-    keys = _texts(record.parameters, "tagKeys")
+    keys = texts_in(record.parameters, "tagKeys")
     return [Step(Revocation.SET_PROVIDER_TAG, _provider(record), key, account=_account(record)) for key in keys]
 
 
 def _provider(record: WriteRecord) -> str:
-    return provider_url(_text(record.parameters, "openIdConnectProviderArn"))
+    return provider_url(text_in(record.parameters, "openIdConnectProviderArn"))
 
 
 def _add_to_organisation(record: WriteRecord) -> Iterable[Step]:
     asked = record.parameters
-    path = _text(asked, "path") if asked.get("path") else ""
-    return [Step(Revocation.SET_ORGANISATION, _text(asked, "account"), path, _text(asked, "organisationId"))]
+    path = text_in(asked, "path") if asked.get("path") else ""
+    return [Step(Revocation.SET_ORGANISATION, text_in(asked, "account"), path, text_in(asked, "organisationId"))]
 
 
 def _replace_authorities_if(parameter: str) -> Steps:
@@ -434,7 +350,7 @@ def _replace_authorities_if(parameter: str) -> Steps:
 def _recover_access_key(record: WriteRecord) -> Iterable[Step]:
     if not (count := record.response.get("deactivatedCount")):
         return []
-    named = _texts(record.response, "deactivatedAccessKeyIds")
+    named = texts_in(record.response, "deactivatedAccessKeyIds")
     steps = [Step(Revocation.DEACTIVATE_ACCESS_KEY, access_key_id) for access_key_id in named]
     if len(named) != count:  # The thief has created many keys. The stolen one is older, and so is among the named.
         raise Incomplete("ids for the newest of the access keys that it deactivated", steps)
@@ -444,10 +360,10 @@ def _recover_access_key(record: WriteRecord) -> Iterable[Step]:
 def _update_link(record: WriteRecord) -> Iterable[Step]:
     asked = record.parameters
     return [
-        Step(Revocation.REMOVE_LINK_ACCOUNT, _text(asked, "peerRegion"), account, is_undo=field == "addAccounts")
+        Step(Revocation.REMOVE_LINK_ACCOUNT, text_in(asked, "peerRegion"), account, is_undo=field == "addAccounts")
         for field in ("removeAccounts", "addAccounts")
         if field in asked
-        for account in _texts(asked, field)
+        for account in texts_in(asked, field)
     ]
 
 
@@ -456,9 +372,9 @@ def _drop_replica(record: WriteRecord) -> Iterable[Step]:
 
     One record can hold several removals, if they came in a replication message from another region.
     """
-    regions = _text(record.parameters, "replicaRegion").split(",")
+    regions = text_in(record.parameters, "replicaRegion").split(",")
     drop_ids = dict(zip(regions, str(record.response.get("dropId", "")).split(","), strict=False))
-    return [Step(Revocation.DROP_REPLICA, _key(record), region, drop_ids.get(region) or None) for region in regions]
+    return [Step(Revocation.DROP_REPLICA, key_in(record), region, drop_ids.get(region) or None) for region in regions]
 
 
 def _admit_replica(record: WriteRecord) -> Iterable[Step]:
@@ -481,13 +397,13 @@ def _replayed(record: WriteRecord) -> Iterable[Step]:
     """
     asked = record.parameters
     try:
-        kind = Revocation(_text(asked, "kind"))
+        kind = Revocation(text_in(asked, "kind"))
     except ValueError:
         raise Incomplete("kind") from None
-    target, name, account = (_text(asked, field) if field in asked else "" for field in ("target", "name", "account"))
+    target, name, account = (text_in(asked, field) if field in asked else "" for field in ("target", "name", "account"))
     if kind is Revocation.NARROW_KEY_POLICY and name in ADMINISTRATOR_STEPS:  # These revoked nothing.
         return []
-    value, time = _text(asked, "value") if "value" in asked else None, asked.get("time")
+    value, time = text_in(asked, "value") if "value" in asked else None, asked.get("time")
     return [Step(kind, target, name, value, account, time if isinstance(time, int) else None)]
 
 
@@ -559,6 +475,7 @@ _STEPS: Final[dict[str, Steps]] = {
     "ReadmitReplica": _admit_replica,
     "RemoveNode": _replace_authorities_if("stolen"),
     "RenewAuthorities": _replace_authorities_if("newKeys"),
+    **ACCOUNT_STEPS,
     "ReplayRevocation": _replayed,
 }
 handler_table([name for name, declared in AUDITED_WRITES.items() if declared.has_steps], _STEPS)

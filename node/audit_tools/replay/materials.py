@@ -14,8 +14,8 @@ from typing import Final
 
 from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL
 from keycluster.cluster.schema.replay.revocations import ROTATED_TO, Revocation
-from keycluster.node.audit_tools.replay.effects import Step
 from keycluster.node.audit_tools.replay.renames import Entry
+from keycluster.node.audit_tools.replay.steps import Step
 
 _KINDS: Final = (Revocation.DELETE_KEY_MATERIAL, Revocation.EXPIRE_KEY_MATERIAL)
 

@@ -22,10 +22,12 @@ from keycluster.cluster.schema.replay.revocations import (
     Revocation,
 )
 from keycluster.node.audit_tools.reading.events import CALL
-from keycluster.node.audit_tools.replay.effects import RULES, Incomplete, Rule, Step
+from keycluster.node.audit_tools.replay.effects import RULES, Rule
 from keycluster.node.audit_tools.replay.materials import follow_materials
 from keycluster.node.audit_tools.replay.recreated_keys import RECREATION, follow_recreations, is_recreation
 from keycluster.node.audit_tools.replay.renames import DELETIONS, WITH_PRINCIPALS, Ambiguous, Entry, follow_renames
+from keycluster.node.audit_tools.replay.steps import Incomplete, Step
+from keycluster.node.audit_tools.replay.suspensions import follow_suspensions
 from keycluster.node.audit_tools.replay.writes import OWN_ERA, Moment, WriteRecord
 
 MARGIN: Final = timedelta(minutes=1)
@@ -45,11 +47,13 @@ _EXCLUSIVE: Final = (
     Revocation.RENAME_USER,
     Revocation.SET_ORGANISATION,
     Revocation.SCHEDULE_KEY_DELETION,
+    Revocation.CLOSE_ACCOUNT,
 )
 """Revocations that overwrite a single value, so that only the last one counts. All other kinds accumulate: each only
 narrows access further."""
 _DEPENDENT: Final = (Revocation.COPY_GROUP_DENIALS, Revocation.DELETE_POLICY, Revocation.NARROW_KEY_POLICY)
 """Revocations whose effect depends on what other revocations have changed, such as deleting a key's administrator."""
+_CANCELLATIONS: Final = (Revocation.CANCEL_KEY_DELETION, Revocation.CANCEL_CLOSURE)
 _AMBIGUOUS: Final = (
     "unique id for {name}, and the replay may give that name to another. Instead of using --ignore, check whom it "
     'meant, and confirm with --without-trail: see "Reused names" in docs/operate/restore-replay.md'
@@ -126,6 +130,8 @@ class Task:
             return 5 if self.step.name in ADMINISTRATOR_STEPS else 4
         if kind is Revocation.DROP_REPLICA:  # After ScheduleKeyDeletion, so that a primary gets a full waiting period.
             return 3
+        if kind is Revocation.POSTPONE_DELETIONS:  # After ScheduleKeyDeletion, whose dates it moves.
+            return 4
         return 2 if self.step.value is None else 3
 
 
@@ -210,7 +216,7 @@ def plan_replay(
         )
         for one in recent
     ]
-    history = list(follow_recreations(history))
+    history = list(follow_suspensions(follow_recreations(history)))
     slots: dict[tuple[str, ...], list[tuple[Write, Step]]] = {}
     for write, entry, steps in zip(recent, history, follow_renames(follow_materials(history)), strict=True):
         if is_recreation(entry):
@@ -407,8 +413,8 @@ def _keep_one(tasks: Sequence[Task]) -> None:
 
     It is used when the audit trail doesn't prove which write came last. `tasks` must be in their most likely order.
     """
-    # A CancelKeyDeletion wins, so that no key is destroyed. Otherwise the write that probably came last wins.
-    kept = next((task for task in tasks if task.step.kind is Revocation.CANCEL_KEY_DELETION), tasks[-1])
+    # A cancellation wins, so that no key is destroyed. Otherwise the write that probably came last wins.
+    kept = next((task for task in tasks if task.step.kind in _CANCELLATIONS), tasks[-1])
     for task in tasks:
         if task is not kept:
             task.status = Status.SUPERSEDED

@@ -17,8 +17,9 @@ from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.arn import Arn
 from keycluster.node.audit_tools.reading.events import CALL
-from keycluster.node.audit_tools.replay.effects import RULES, Incomplete, Rule, Step
+from keycluster.node.audit_tools.replay.effects import RULES, Rule
 from keycluster.node.audit_tools.replay.renames import Entry
+from keycluster.node.audit_tools.replay.steps import Incomplete, Step
 from keycluster.node.audit_tools.replay.writes import WriteRecord
 
 RECREATION: Final = Rule(

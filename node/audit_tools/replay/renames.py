@@ -15,7 +15,7 @@ from keycluster.cluster.authorisation.principal_names import with_renamed_princi
 from keycluster.cluster.policies import LINKED_PATH
 from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.schema.replay.revocations import BY_ID, NOUNS, WITH_ID, Revocation
-from keycluster.node.audit_tools.replay.effects import Step
+from keycluster.node.audit_tools.replay.steps import Step
 from keycluster.node.audit_tools.replay.writes import WriteRecord
 
 DELETIONS: Final = (Revocation.DELETE_USER, Revocation.DELETE_ROLE)

@@ -13,7 +13,8 @@ from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.cluster.state_machine.region import access_keys
 from keycluster.node.audit_tools.reading.events import decode_event
 from keycluster.node.audit_tools.reading.files import DATED
-from keycluster.node.audit_tools.replay.effects import RULES, Incomplete, Step
+from keycluster.node.audit_tools.replay.effects import RULES
+from keycluster.node.audit_tools.replay.steps import Incomplete, Step
 from keycluster.node.audit_tools.replay.writes import _is_write, _record
 from tests.support.identity_machine import IdentityMachine
 from tests.support.key_machine import OPERATOR_KEY, new_access_key

@@ -18,7 +18,7 @@ from keycluster.node.system.environment import RealEntropy
 from tests.support.key_material import RSA_AES, prepared_import, wrap
 from tests.support.link_offers import made_up_offer
 from tests.support.ports import free_port
-from tests.support.region import every_iam_write
+from tests.support.region import every_account_write, every_iam_write
 from tests.support.token_issuer import AUDIENCE, TokenIssuer, key_set
 
 ACCOUNT, GUEST = "777788889999", "444455556666"
@@ -83,6 +83,7 @@ class Scene:
             await operator.add_account_to_organisation(account=GUEST, organisation_id="o-left")
             for region in ("kept", "unlinked"):
                 await operator.offer_region_link(peer_region=region, accounts=[ACCOUNT, GUEST])
+            self.unreachable_key = await every_account_write.set_up(operator)
         async with self.client("root") as root:
             await self._set_up_identities(root.iam)
             await every_iam_write.set_up(root.iam, ACCOUNT)
@@ -130,6 +131,7 @@ class Scene:
     async def write_everything(self):
         async with self.client() as operator, self.client("root") as root:
             await self._write_as_operator(operator)
+            await every_account_write.write(operator, self.unreachable_key)
             await self._write_keys(root)
             await self._write_identities(root)
             await every_iam_write.write(root.iam, ACCOUNT)

@@ -24,7 +24,7 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey
 from keycluster.cluster.schema.region.restore import ConfirmRestore
 from keycluster.cluster.schema.region.rotation import Renewal, load_rotation
-from keycluster.cluster.schema.replay.revocations import Revocation
+from keycluster.cluster.schema.replay.revocations import ACCOUNT_KINDS, Revocation
 from keycluster.cluster.state_machine.multi_region.links import put_link
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import ReplayRevocationResponse
@@ -63,7 +63,7 @@ def test_a_region_in_version_2_does_not_know_the_command():
     assert machine.key(key.key_id).state is KeyState.ENABLED
 
 
-@pytest.mark.parametrize("kind", sorted(set(Revocation) - {Revocation.REPLACE_AUTHORITIES}))
+@pytest.mark.parametrize("kind", sorted(set(Revocation) - {Revocation.REPLACE_AUTHORITIES, *ACCOUNT_KINDS}))
 def test_a_target_that_the_backup_lacks_changes_nothing(kind):
     machine = IdentityMachine()
     restore(machine)
