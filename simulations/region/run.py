@@ -64,6 +64,7 @@ from keycluster.simulations.region.releases import older_release
 from keycluster.simulations.region.rotation import demand_rotated, keep_rotating
 from keycluster.simulations.region.scarcity import demand_ways_out
 from keycluster.simulations.region.template import Template, template_of
+from keycluster.simulations.region.tenants import TenantScenario, has_tenants
 from keycluster.simulations.region.workload import SimWorkload
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport
 from keycluster.simulations.trace import EventKind, Trace
@@ -271,6 +272,7 @@ class _Run:
         self._history = History()
         self._unanswered = UnansweredWrites(self._history)
         self._archive: ArchiveScenario | None = None
+        self._tenants: TenantScenario | None = None
 
     async def run(self) -> None:
         report = self._report
@@ -327,6 +329,9 @@ class _Run:
         tenant = await make_tenant(region, work, drawn.hsm_azs) if drawn.hsm_azs else None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(work.run)
+            if has_tenants(spec.seed):
+                self._tenants = TenantScenario(region, work, f"{spec.seed}")
+                nursery.start_soon(self._tenants.run)
             outages = trio.CancelScope()
             if drawn.faults:
                 nursery.start_soon(_within, outages, partial(self._trouble_others, region, tenant))
@@ -346,6 +351,8 @@ class _Run:
             await demand_liveness(nemesis, rng, prove=prove, kept=kept)
             if not _is_dead(region):
                 await quiesce(nemesis, prove=prove)
+            if self._tenants is not None:
+                self._tenants.stop()
             await work.stop()
         if not _is_dead(region):
             await self._make_last_demands(region, work, tenant, rng)
@@ -373,6 +380,8 @@ class _Run:
         await self._let_time_pass(region, work, rng)
         if not _is_dead(region) and await demand_recovery(region, work, random.Random(f"recovery/{seed}")):
             await self._look_last(region, work)
+        if self._tenants is not None and not _is_dead(region):
+            await self._tenants.demand_access()
         clocks = random.Random(f"clocks/{seed}")
         if not _is_dead(region) and region.version() >= TIME_CORRECTION.since and clocks.random() < wrong_clocks.CHANCE:
             await wrong_clocks.demand_true_time(region, work, clocks)
@@ -400,12 +409,16 @@ class _Run:
     async def _let_time_pass(self, region: SimRegion, work: SimWorkload, rng: random.Random) -> None:
         """Advances time until scheduled work is done, uses all keys once more, and checks for leaks and missing
         digests."""
-        for days in rng.choice(DAYS_LATER):
+        if self._tenants is not None:
+            await self._tenants.before_time_passes()
+        for days in (jumps := rng.choice(DAYS_LATER)):
             try:
                 await work.let_time_pass(days=days)
             except trio.TooSlowError:
                 region.checks.found(LIVENESS, f"what is due {days} days later isn't done")
                 break
+        if self._tenants is not None and not _is_dead(region):
+            await self._tenants.demand_closure(days=sum(jumps))
         await demand_rotated(region)
         await self._look_last(region, work)
         hsms = sum(hsm.is_up for hsm in region.hsms.values())

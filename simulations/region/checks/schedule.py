@@ -1,8 +1,9 @@
-"""Checks at the end of a run that the schedule has exactly one row for each pending deletion, rotation and expiry."""
+"""Checks at the end of a run that the schedule has one row for each pending deletion, rotation, expiry and closure."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from keycluster.cluster.schema.accounts.records import AccountState, SuspensionRecord
 from keycluster.cluster.schema.keys.records import DueKind, KeyRecord, KeyState, parse_due_row
 from keycluster.cluster.schema.records import StateReader, Table, decode_record
 from keycluster.cluster.types import ClusterTime, KeyId
@@ -13,12 +14,16 @@ ROWS_MAX: Final = 1_000_000
 
 def check_schedule(state: StateReader, found: Callable[[str, str], None]) -> None:
     keys = [decode_record(row, KeyRecord) for _, row in state.scan(Table.KEYS, limit=ROWS_MAX)]
-    expected = {due for key in keys for due in _due(key)}
+    expected = {due for key in keys for due in _due(key)} | set(_closures(state))
     rows = {(DueKind(row[0]), *parse_due_row(row)) for row, _ in state.scan(Table.DUE, limit=ROWS_MAX)}
     for kind, at, key_id in sorted(expected - rows)[:3]:
-        found(CHECKER, f"the schedule lacks the {kind.name.lower()} of key {key_id} at {at}")
+        found(CHECKER, f"the schedule lacks the {_named(kind, key_id)} at {at}")
     for kind, at, key_id in sorted(rows - expected)[:3]:
-        found(CHECKER, f"the schedule has a stale {kind.name.lower()} of key {key_id} at {at}")
+        found(CHECKER, f"the schedule has a stale {_named(kind, key_id)} at {at}")
+
+
+def _named(kind: DueKind, subject: KeyId) -> str:
+    return f"{kind.name.lower()} of {'account' if kind is DueKind.CLOSURE else 'key'} {subject}"
 
 
 def _due(key: KeyRecord) -> Iterator[tuple[DueKind, ClusterTime, KeyId]]:
@@ -34,3 +39,11 @@ def _due(key: KeyRecord) -> Iterator[tuple[DueKind, ClusterTime, KeyId]]:
         yield DueKind.EXPIRY, key.imported.valid_to, key.key_id
     if key.imported is not None and key.imported.secrets:
         yield DueKind.IMPORT_TOKEN, min(secret.valid_to for secret in key.imported.secrets), key.key_id
+
+
+def _closures(state: StateReader) -> Iterator[tuple[DueKind, ClusterTime, KeyId]]:
+    """An account's id stands in the place of a key's."""
+    for account, row in state.scan(Table.SUSPENSIONS, limit=ROWS_MAX):
+        suspension = decode_record(row, SuspensionRecord)
+        if suspension.state in (AccountState.CLOSING, AccountState.ERASING):
+            yield DueKind.CLOSURE, suspension.closes_at or ClusterTime(0), KeyId(account.decode())

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from keycluster.cluster.schema.accounts.lifecycle import CloseAccount
 from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.records import Table
@@ -17,6 +18,8 @@ from keycluster.simulations.region.checks.schedule import check_schedule
 from keycluster.simulations.region.environment.objects import Outage
 from keycluster.simulations.region.region import DELIVER_SECONDS, SimRegion
 from keycluster.simulations.region.template import template_of
+from tests.support.context_on_memory import ACCOUNT
+from tests.support.identity_machine import IdentityMachine
 from tests.support.key_machine import KeyMachine
 from tests.support.simulations.region.quiet_region import SHAPE, in_region
 
@@ -39,6 +42,16 @@ def test_missing_and_stale_rows_of_the_schedule_are_found() -> None:
     machine.state.put(Table.DUE, rotation, b"")
     machine.state.delete(Table.DUE, deletion)
     assert findings() == ["the schedule lacks the deletion", "the schedule has a stale rotation"]
+
+
+def test_a_closure_has_its_row_in_the_schedule() -> None:
+    machine, found = IdentityMachine(), list[str]()
+    machine.ok(CloseAccount(ACCOUNT, 7))
+    check_schedule(machine.state, lambda _, message: found.append(message))
+    [(closure, _)] = machine.state.scan(Table.DUE, limit=9)
+    machine.state.delete(Table.DUE, closure)
+    check_schedule(machine.state, lambda _, message: found.append(message.partition(" at ")[0]))
+    assert found == [f"the schedule lacks the closure of account {ACCOUNT}"]
 
 
 @pytest.mark.nightly
