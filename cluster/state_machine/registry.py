@@ -5,7 +5,8 @@ from typing import Final
 from keycluster.cluster.schema.declaration import handler_table
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.region.founding import FoundRegion
-from keycluster.cluster.state_machine.accounts import erasure, guardrail, opening, suspension
+from keycluster.cluster.state_machine.accounts import erasure, guardrail
+from keycluster.cluster.state_machine.accounts import lifecycle as account_lifecycle
 from keycluster.cluster.state_machine.audit import digests, journal, spools
 from keycluster.cluster.state_machine.iam import access_keys as iam_access_keys
 from keycluster.cluster.state_machine.iam import (
@@ -88,8 +89,7 @@ HANDLERS: Final = handler_table(
     members.HANDLERS,
     region_access_keys.HANDLERS,
     custody.HANDLERS,
-    opening.HANDLERS,
-    suspension.HANDLERS,
+    account_lifecycle.HANDLERS,
     erasure.HANDLERS,
     guardrail.HANDLERS,
     quotas.HANDLERS,

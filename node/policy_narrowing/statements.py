@@ -13,12 +13,13 @@ from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.elements import READ_LIST_STEPS, condition_values, strings
 from keycluster.cluster.policies.patterns import glob, matches_any
 from keycluster.cluster.policies.principal_element import named_identity
+from keycluster.cluster.schema.iam.instance_profiles import PASS_ROLE
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.arn import Arn
 
 ACTIONS: Final = frozenset(
     action for operation in OPERATIONS.values() for action in (operation.action, operation.destination_action) if action
-) | {TAG_SESSION}
+) | {TAG_SESSION, PASS_ROLE, "cloudtrail:DescribeTrails", "cloudtrail:ListPublicKeys"}
 """All actions that a region evaluates."""
 EVERYBODY: Final = ("AWS", "*")
 IF_EXISTS: Final = "IfExists"

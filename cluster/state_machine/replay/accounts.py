@@ -30,7 +30,7 @@ from keycluster.cluster.schema.region.quotas import load_account
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.replay.revocations import ReplayRevocation, Revocation
 from keycluster.cluster.state_machine.accounts.guardrail import check_only_denies, put_guardrail
-from keycluster.cluster.state_machine.accounts.opening import name_account
+from keycluster.cluster.state_machine.accounts.lifecycle import name_account
 from keycluster.cluster.state_machine.accounts.suspension import begin_sweep, put_suspension, schedule_closure
 from keycluster.cluster.state_machine.region.custody import moment_of
 from keycluster.cluster.state_machine.replay.dates import is_later, replayed_date

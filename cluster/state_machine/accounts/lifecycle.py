@@ -1,4 +1,4 @@
-"""Applies the commands that open and name accounts."""
+"""Applies the commands that open, name, suspend, resume and close accounts."""
 
 import json
 import re
@@ -9,19 +9,41 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
 from keycluster.cluster.authorisation.stored_policies import read_new_trust_policy
-from keycluster.cluster.schema.accounts.lifecycle import CreateAccount, NameAccount, NewAdministratorRole
-from keycluster.cluster.schema.accounts.records import AccountNameRecord, account_named, is_account
+from keycluster.cluster.schema.accounts.lifecycle import (
+    CloseAccount,
+    CreateAccount,
+    NameAccount,
+    NewAdministratorRole,
+    ResumeAccounts,
+    SuspendAccount,
+)
+from keycluster.cluster.schema.accounts.records import (
+    AccountNameRecord,
+    SweepRecord,
+    account_named,
+    is_account,
+    load_suspension,
+)
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.schema.iam.credentials import access_key_row
 from keycluster.cluster.schema.iam.identities import HOUR_S, IdentityKind, RoleRecord, role_arn
+from keycluster.cluster.schema.limits import check_deletion_window
 from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.records import Table, account_row, store
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey
 from keycluster.cluster.schema.region.quotas import load_account
 from keycluster.cluster.state_machine.accounts.register import check_known, check_not_closed
+from keycluster.cluster.state_machine.accounts.suspension import (
+    begin_sweep,
+    current_suspension,
+    put_suspension,
+    schedule_closure,
+)
 from keycluster.cluster.state_machine.iam.identities import add_identity, bind_principals, check_name
 from keycluster.cluster.state_machine.iam.policy_holders import put_holder
+from keycluster.cluster.state_machine.keys.descriptions import days_from, unix_seconds
 from keycluster.cluster.state_machine.region.access_keys import create_access_key
+from keycluster.cluster.state_machine.region.custody import moment_of
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import admin
@@ -146,4 +168,43 @@ def _check_name(name: str) -> None:
         raise ValidationException("An account's name needs a letter, so that it can't be taken for an id")
 
 
-HANDLERS: Final[Handlers] = {CreateAccount: create_account, NameAccount: name_account}
+def suspend_account(transition: Transition, body: SuspendAccount) -> None:
+    check_known(transition.state, body.account)
+    put_suspension(transition, body.account, current_suspension(transition, body.account))
+    transition.concerned.add(body.account)
+
+
+def resume_accounts(transition: Transition, body: ResumeAccounts) -> None:
+    check_field(1 <= len(body.accounts) <= admin.RESUMED_ACCOUNTS_MAX, "list of accounts")
+    now = moment_of(transition)
+    for account in body.accounts:
+        check_known(transition.state, account)
+        suspension = load_suspension(transition.state, account)
+        if suspension is None:
+            continue
+        if suspension.is_final:
+            raise ConflictException(f"Account {account} can't be resumed, because its erasure has begun")
+        put_suspension(transition, account, None)
+        ran = now.running_ns - suspension.since.running_ns
+        begin_sweep(transition, account, SweepRecord(max(ran, now.time - suspension.since.time), ran, now.running_ns))
+        transition.concerned.add(account)
+
+
+def close_account(transition: Transition, body: CloseAccount) -> admin.CloseAccountResponse:
+    """The proposer has checked that no primary has replicas. One that has got some since outlives the closure."""
+    check_deletion_window(body.window_days)
+    check_known(transition.state, body.account)
+    check_not_closed(transition.state, body.account)
+    date = days_from(transition.now, body.window_days)
+    schedule_closure(transition, body.account, date)
+    transition.concerned.add(body.account)
+    return admin.CloseAccountResponse(account=body.account, closes_at=unix_seconds(date))
+
+
+HANDLERS: Final[Handlers] = {
+    CreateAccount: create_account,
+    NameAccount: name_account,
+    SuspendAccount: suspend_account,
+    ResumeAccounts: resume_accounts,
+    CloseAccount: close_account,
+}
