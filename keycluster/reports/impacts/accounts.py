@@ -1,0 +1,105 @@
+"""The impact of operators' steps on whole accounts, and of those that override an account's policies."""
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from keycluster.client import errors
+from keycluster.client.key_client import KeyClient
+from keycluster.cluster.schema.limits import DELETION_WINDOW_DAYS_DEFAULT
+from keycluster.cluster.wire.admin import AccountDependent, AccountEntry
+from keycluster.reports.command_lines import command
+from keycluster.reports.impacts import NO_CHANGE, PERMANENT, Impact, restoring
+
+_ACCESS_BY: Final = {"key-policy": "key policy", "grant": "grant", "role": "role"}
+_RELATED: Final = {"replica": "replica", "primary": "primary key", "sibling": "other replica"}
+
+
+def label(account: AccountEntry) -> str:
+    return f"{account.name} ({account.account})" if account.name else account.account
+
+
+def counted(count: int, noun: str) -> str:
+    plural = f"{noun[:-1]}ies" if noun.endswith("policy") else f"{noun}s"
+    return f"{count:,} {noun if count == 1 else plural}"
+
+
+def related_keys(related: AccountDependent) -> str:
+    """Describes a dependent that is a region."""
+    return f"{counted(related.count, _RELATED.get(related.via, 'related key'))} in {related.name}"
+
+
+async def dependents_of(client: KeyClient, account: str) -> list[AccountDependent]:
+    """Adds up all pages."""
+    counts: Counter[tuple[str, str]] = Counter()
+    async for page in client.paginate(client.list_account_dependents, account=account):
+        counts.update({(each.name, each.via): each.count for each in page.dependents})
+    return [AccountDependent(name=name, via=via, count=count) for (name, via), count in sorted(counts.items())]
+
+
+async def close(client: KeyClient, account: str, days: int | None = None) -> Impact:
+    """`account` is an id or a name. The risks name everybody outside the account who would lose access."""
+    found = await client.describe_account(account=account)
+    if found.state is None:
+        raise errors.NotFoundException(f"There is no account {account}")
+    target = f"account {label(found)}"
+    if found.state not in ("Active", "Suspended"):
+        return Impact(target=target, effect=f"None: its state is {found.state}.", undo=NO_CHANGE, state=found.state)
+    dependents = await dependents_of(client, found.account)
+    return Impact(
+        target=target,
+        effect="Its users, roles and root lose all access immediately, and nobody can use its keys. After "
+        f"{days or DELETION_WINDOW_DAYS_DEFAULT} days the region deletes its {counted(found.keys, 'key')}, whatever "
+        "their policies, and its identities, grants and providers. Data under those keys is then unreadable.",
+        undo="Resume the account before then. That also ends its suspension. Afterwards, this can't be undone.",
+        undo_command=command("account resume", found.name or found.account),
+        risks=tuple([await _loss(client, each) for each in dependents]),
+        state=(found.state, found.keys, tuple((each.name, each.via) for each in dependents)),
+    )
+
+
+async def _loss(client: KeyClient, dependent: AccountDependent) -> str:
+    name, via = dependent.name, dependent.via
+    if via == "service":
+        return f"This is the account of the service {name}, which stops working for every account."
+    if via == "replica":
+        return f"The closure is refused while its keys have {related_keys(dependent)}."
+    if via in _RELATED:
+        return f"Its keys have {related_keys(dependent)}, which this doesn't close."
+    if name.isdigit():
+        name = f"Account {label(await client.describe_account(account=name))}"
+    who = "Everybody" if name == "*" else name
+    return f"{who} loses access by {counted(dependent.count, _ACCESS_BY.get(via, via))}."
+
+
+def suspend(accounts: Sequence[AccountEntry]) -> Impact:
+    active = [each.name or each.account for each in accounts if each.state == "Active"]
+    return Impact(
+        target=f"account{'s' if len(accounts) > 1 else ''} {', '.join(map(label, accounts))}",
+        effect="Its users, roles and root lose all access immediately, and nobody can use its keys in this region. "
+        "Nothing is deleted.",
+        undo="Resume it, which affects custody." if active else NO_CHANGE,
+        undo_command=command("account resume", *active) if active else "",
+    )
+
+
+async def replace_guardrail(client: KeyClient, *, is_removed: bool) -> Impact:
+    previous = (await client.get_guardrail()).policy
+    effect = "Its statements stop applying" if is_removed else "The new statements replace all earlier ones"
+    impact = Impact(target="the region's guardrail", effect=f"{effect} immediately, in every account.", state=previous)
+    if previous is None:
+        undo = "" if is_removed else command("account guardrail remove")
+        return Impact(
+            target=impact.target, effect=impact.effect, undo="Remove it." if undo else NO_CHANGE, undo_command=undo
+        )
+    return restoring(impact, previous, lambda file: command("account guardrail set", file))
+
+
+def reset_key_policy(key: str) -> Impact:
+    """An operator can't read the key's policy, so this can't say whom it names."""
+    return Impact(
+        target=f"key {key}",
+        effect="The key gets the default policy, so its account's root and IAM policies decide its use. Whoever only "
+        "the current policy allows loses access, and its Deny statements stop applying. Grants stay.",
+        undo=f"{PERMANENT} The key's account can put another policy.",
+    )
