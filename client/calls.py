@@ -51,6 +51,10 @@ class Calls:
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         raise NotImplementedError
 
+    def _claim(self) -> bytes:
+        """Returns the default `claim` of the operators' calls that return a secret."""
+        raise NotImplementedError
+
 
 class ServiceCalls(Calls):
     """The base class for IAM and STS operations, which are routed like the client's own calls."""

@@ -70,6 +70,9 @@ class RegionOperations(Operations):
             return self._failover.call(operation, request, seconds)
         return self._region.call(operation, request, timeout=seconds, only_at=self._only_at)
 
+    def _claim(self) -> bytes:
+        return self._region.claim()
+
 
 def _finite(timeout: float) -> float:
     """Caps an infinite timeout. Raises ValueError for NaN, which would never expire."""
@@ -95,8 +98,12 @@ class KeyClient(RegionOperations):
     minutes, however long its `timeout` is. An error response is raised as a `KmsError`; see `keycluster.errors`.
 
     Key arguments accept an id, an ARN, an alias or an alias ARN. The operators' methods `promote_replica`,
-    `drop_replica`, `readmit_replica`, `accept_single_copy` and `take_back_key` find a key in any account, and need
-    its id.
+    `drop_replica`, `readmit_replica`, `accept_single_copy`, `take_back_key` and `reset_key_policy` find a key in any
+    account, and need its id.
+
+    If the region has a quorum, a call that affects custody raises `ApprovalRequiredException`. Submit the officers'
+    signatures with `submit_approvals`, and repeat the call on the same client, which fills in the same `claim`. To
+    repeat it on another client, pass your own `claim` of 16 random bytes to both calls.
     """
 
     def __init__(

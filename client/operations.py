@@ -130,12 +130,12 @@ _GET_APPROVAL_REQUEST = reading("GetApprovalRequest", custody.GetApprovalRequest
 _SUBMIT_APPROVALS = changing("SubmitApprovals", custody.SubmitApprovalsResponse)
 _CREATE_ACCOUNT = changing("CreateAccount", admin.CreateAccountResponse)
 _NAME_ACCOUNT = changing("NameAccount", admin.NameAccountResponse)
-_LIST_ACCOUNTS = changing("ListAccounts", admin.ListAccountsResponse)
-_LIST_ACCOUNT_DEPENDENTS = changing("ListAccountDependents", admin.ListAccountDependentsResponse)
+_LIST_ACCOUNTS = reading("ListAccounts", admin.ListAccountsResponse)
+_LIST_ACCOUNT_DEPENDENTS = reading("ListAccountDependents", admin.ListAccountDependentsResponse)
 _SUSPEND_ACCOUNT = changing("SuspendAccount", admin.SuspendAccountResponse)
 _RESUME_ACCOUNTS = changing("ResumeAccounts", admin.ResumeAccountsResponse)
 _CLOSE_ACCOUNT = changing("CloseAccount", admin.CloseAccountResponse)
-_GET_GUARDRAIL = changing("GetGuardrail", admin.GetGuardrailResponse)
+_GET_GUARDRAIL = reading("GetGuardrail", admin.GetGuardrailResponse)
 _SET_GUARDRAIL = changing("SetGuardrail", admin.SetGuardrailResponse)
 _RESET_KEY_POLICY = changing("ResetKeyPolicy", admin.ResetKeyPolicyResponse, "key_id")
 _DESCRIBE_ACCOUNT = reading("DescribeAccount", admin.DescribeAccountResponse)
@@ -1470,7 +1470,9 @@ class Operations(Calls):
         self, *, az: str, role: str, claim: bytes | None = None, timeout: float | None = None
     ) -> admin.IssueJoinTokenResponse:
         """Issues a single-use token that lets one node join within an hour."""
-        request = admin.IssueJoinTokenRequest(az=az, role=role, claim=binary("claim", claim))
+        request = admin.IssueJoinTokenRequest(
+            az=az, role=role, claim=self._claim() if claim is None else binary("claim", claim)
+        )
         return await self._call(_ISSUE_JOIN_TOKEN, request, timeout)
 
     async def list_join_tokens(
@@ -1508,7 +1510,9 @@ class Operations(Calls):
         self, *, account: str, operator: bool | None = None, claim: bytes | None = None, timeout: float | None = None
     ) -> admin.CreateAccessKeyResponse:
         """Creates an access key for an account. Its secret is shown only once."""
-        request = admin.CreateAccessKeyRequest(account=account, operator=operator, claim=binary("claim", claim))
+        request = admin.CreateAccessKeyRequest(
+            account=account, operator=operator, claim=self._claim() if claim is None else binary("claim", claim)
+        )
         return await self._call(_CREATE_ACCESS_KEY, request, timeout)
 
     async def create_scoped_access_key(
@@ -1522,7 +1526,10 @@ class Operations(Calls):
     ) -> admin.CreateScopedAccessKeyResponse:
         """Creates an operator's access key with the scope `read`, `backup`, `daily` or `accounts`."""
         request = admin.CreateScopedAccessKeyRequest(
-            account=account, scope=scope, accounts_max=accounts_max, claim=binary("claim", claim)
+            account=account,
+            scope=scope,
+            accounts_max=accounts_max,
+            claim=self._claim() if claim is None else binary("claim", claim),
         )
         return await self._call(_CREATE_SCOPED_ACCESS_KEY, request, timeout)
 
@@ -1583,7 +1590,11 @@ class Operations(Calls):
     ) -> admin.CreateAccountResponse:
         """Opens an account with its first administrator. Repeating it changes nothing, and returns no secret."""
         request = admin.CreateAccountRequest(
-            name=name, account=account, trust_policy=trust_policy, role_name=role_name, claim=binary("claim", claim)
+            name=name,
+            account=account,
+            trust_policy=trust_policy,
+            role_name=role_name,
+            claim=self._claim() if claim is None else binary("claim", claim),
         )
         return await self._call(_CREATE_ACCOUNT, request, timeout)
 

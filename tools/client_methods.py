@@ -28,6 +28,9 @@ CHANGE_NOTHING: Final = frozenset(
         "ListAccessKeys",
         "ListAuditHeads",
         "DescribeAccount",
+        "ListAccounts",
+        "ListAccountDependents",
+        "GetGuardrail",
         "ListIssuers",
         "ListOrganisationAccounts",
         "ListRegionLinks",
@@ -93,6 +96,8 @@ class Argument:
     @property
     def passed(self) -> str:
         """The source that passes this argument to the request. It converts the caller's sequences to tuples."""
+        if self.name == "claim":
+            return 'claim=self._claim() if claim is None else binary("claim", claim)'
         if self.type == "bytes":
             return f'{self.name}=binary("{self.name}", {self.name})'
         if not self.type.startswith("Sequence["):

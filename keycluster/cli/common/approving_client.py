@@ -1,6 +1,5 @@
 """The client of the commands that affect custody. If the region has a quorum, it waits for the officers' approvals."""
 
-import secrets
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +10,7 @@ from keycluster.client.calls import Operation, R
 from keycluster.client.endpoints import Endpoints
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.wire.approvals import ApprovalRequest
-from keycluster.cluster.wire.custody import CLAIM_BYTES, OfficerSignature
+from keycluster.cluster.wire.custody import OfficerSignature
 from keycluster.cluster.wire.errors import ApprovalRequiredException
 from keycluster.cluster.wire.shape import Shape
 
@@ -25,8 +24,6 @@ class ApprovingClient(KeyClient):
         self._approvals = approvals
 
     async def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> R:  # noqa: ASYNC109
-        if "claim" in request.__struct_fields__:
-            request = msgspec.structs.replace(request, claim=secrets.token_bytes(CLAIM_BYTES))
         try:
             return await super()._call(operation, request, timeout)
         except ApprovalRequiredException as required:
