@@ -65,6 +65,7 @@ from keycluster.node.api.limits import (
 )
 from keycluster.node.api.login import LoginHandshake
 from keycluster.node.api.overload import BATCH_REQUESTS_MIN, REFUSALS_IN_A_ROW, MissedDeadlines, Overloads, can_retry
+from keycluster.node.api.pings import DENIED_PING, is_denied_ping
 from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.api.store_calls import StoreCall, answer_of, together
@@ -374,8 +375,10 @@ class _Connection(ConnectionHandler):
         They are counted together and bypass the outbox, because that halves a refusal's cost.
         """
         refusal = ThrottlingException(OVERLOADED_TEXT)
-        self._server.gate.count_throttled(caller, self._origin, len(requests))
-        for operation, count in Counter([request.operation for request in requests]).items():
+        calls = [one.operation for one in requests if one.operation != STATUS or not self._is_denied_ping(one)]
+        if calls:
+            self._server.gate.count_throttled(caller, self._origin, len(calls))
+        for operation, count in Counter(calls).items():
             self._server.counts.refuse(operation, refusal.code, count)
         failure = Failure(refusal.code, refusal.explained, refusal.retryable)
         replies: list[Reply[object]] = [Reply(request.id, True, failure) for request in requests]
@@ -431,6 +434,9 @@ class _Connection(ConnectionHandler):
         needed_ms = 0 if is_alone else self._missed.deadline_ms_needed(came=came, now=began)
         for request in requests[first : first + BATCH_REQUESTS_MAX]:
             done += 1
+            if request.operation == STATUS and self._is_denied_ping(request):
+                answers.append(CallResult(request.id, STATUS, None, DENIED_PING, None))
+                continue
             if caller is None or done > self._limits.connection_requests_max:
                 error = refusal or ThrottlingException(THROTTLED_TEXT)
                 answers.append(CallResult(request.id, request.operation, caller, None, error))
@@ -459,6 +465,9 @@ class _Connection(ConnectionHandler):
         if calls:
             self._ask_stores(calls, came)
         return answers, done
+
+    def _is_denied_ping(self, request: Request[Raw]) -> bool:
+        return self._credential is not None and is_denied_ping(request, self._credential.record)
 
     def _identify(self) -> Caller | KmsError:
         """Returns the caller if its access key hasn't changed since login, and otherwise an error.
@@ -578,7 +587,7 @@ def _encode(released: Released, frame_bytes_max: int) -> bytes:
 def _reply(answer: CallResult) -> Reply[object]:
     error = answer.error
     if error is None:
-        return Reply(answer.number, False, answer.response)
+        return Reply(answer.number, answer.response is DENIED_PING, answer.response)
     retryable = error.retryable and error.message != VOID.error_message  # Every other node would meet the same bug.
     return Reply(answer.number, True, Failure(error.code, error.explained, retryable))
 

@@ -17,6 +17,7 @@ from keycluster.cluster.wire.admin import ConfirmTimeResponse
 from keycluster.cluster.wire.errors import ValidationException
 from keycluster.cluster.wire.frames import (
     ANONYMOUS,
+    DEADLINE_MS_MAX,
     Challenge,
     Failure,
     Hello,
@@ -106,6 +107,21 @@ async def test_an_anonymous_login_allows_only_unsigned_requests_of_their_size() 
         await client.send((limits.unsigned_body_bytes_max + 1).to_bytes(4, "big"))
         assert (await client.replies(1))[0].failed
         assert await client.is_closed()
+
+
+async def test_a_tenants_ping_is_neither_audited_nor_counted() -> None:
+    """It still gets the denial, because a real call with a long timeout looks the same."""
+    region = Region()
+    region.change_access_key(operator=False)
+    async with region.connect(region.native_server) as client:
+        await client.log_in()
+        before = len(region.spool.records)
+        await client.send(encode_requests([Request(1, "NodeStatus", DEADLINE_MS_MAX, None, msgspec.Raw(b"\x80"))]))
+        reply = (await client.replies(1))[1]
+        assert (reply.failed, decode_failure(reply.body).code) == (True, "AccessDeniedException")
+        assert (len(region.spool.records), dict(region.native_server.gate.refusals)) == (before, {})
+        assert (await client.fail("NodeStatus", {})).code == "AccessDeniedException"
+        assert len(region.spool.records) == before + 1
 
 
 async def test_an_anonymous_connection_has_the_short_timeout(autojump_clock: MockClock) -> None:
