@@ -3,6 +3,7 @@
 import argparse
 from typing import TYPE_CHECKING
 
+from keycluster.cli.common.account_names import ACCOUNT_HELP, account_id_of
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.listings import all_organisation_accounts
 from keycluster.cli.common.nouns import noun
@@ -20,7 +21,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     add = region_command(organisations, "add", "add an account to an organisation (operators only)", _add, custody=True)
     add.add_argument("organisation", metavar="ORGANISATION", help="the id that policies use, such as o-a1b2c3d4e5")
-    add.add_argument("account", metavar="ACCOUNT", help="the account's 12 digits")
+    add.add_argument("account", metavar="ACCOUNT", help=ACCOUNT_HELP)
     add.add_argument("--path", help="the account's unit, for aws:PrincipalOrgPaths, such as r-ab12/ou-ab12-11111111")
     remove = region_command(
         organisations,
@@ -30,26 +31,33 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         custody=True,
         destructive=True,
     )
-    remove.add_argument("account", metavar="ACCOUNT", help="the account's 12 digits")
+    remove.add_argument("account", metavar="ACCOUNT", help=ACCOUNT_HELP)
     region_command(organisations, "list", "list the accounts that are in organisations (operators only)", _list)
 
 
 def _add(options: argparse.Namespace, output: Output) -> None:
-    account, organisation = options.account, options.organisation
+    organisation = options.organisation
     # Policies write the path with the organisation's id before it and a slash after it.
     path = (options.path or "").removeprefix(f"{organisation}/").removesuffix("/")
 
-    async def act(client: "KeyClient") -> None:
+    async def act(client: "KeyClient") -> str:
+        account = await account_id_of(client, options.account)
         await client.add_account_to_organisation(account=account, organisation_id=organisation, path=path or None)
+        return account
 
-    with_client(options, act)
+    account = with_client(options, act)
     value = {"Account": account, "OrganisationId": organisation, "Path": path}
     output.result(value, lines=[f"{account} is in {organisation}" + (f", at {path}" if path else "")])
 
 
 def _remove(options: argparse.Namespace, output: Output) -> None:
-    with_client(options, lambda client: client.remove_account_from_organisation(account=options.account))
-    output.result({"Account": options.account}, lines=[f"removed {options.account} from its organisation"])
+    async def act(client: "KeyClient") -> str:
+        account = await account_id_of(client, options.account)
+        await client.remove_account_from_organisation(account=account)
+        return account
+
+    account = with_client(options, act)
+    output.result({"Account": account}, lines=[f"removed {account} from its organisation"])
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:

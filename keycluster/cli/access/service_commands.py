@@ -3,6 +3,7 @@
 import argparse
 from typing import TYPE_CHECKING, Any
 
+from keycluster.cli.common.account_names import account_id_of
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.listings import all_services
 from keycluster.cli.common.new_credentials import NewCredentials, add_file_options, hand_over
@@ -19,7 +20,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         services, "create", "register a service and print its access key (operators only)", _create, custody=True
     )
     create.add_argument("name", metavar="NAME", help="2 to 32 lowercase letters and digits, such as objects")
-    create.add_argument("--account", metavar="DIGITS", help="the service's own account (default: a new one)")
+    create.add_argument(
+        "--account", metavar="ACCOUNT", help="the name or id of the service's own account (default: a new one)"
+    )
     add_file_options(create)
     region_command(services, "list", "list the region's services (operators only)", _list)
     allow = region_command(services, "allow", "let a service use this account's keys, including a managed key", _allow)
@@ -32,7 +35,8 @@ def _create(options: argparse.Namespace, output: Output) -> None:
     registered: list[str] = []
 
     async def act(client: "KeyClient") -> Any:
-        service = await client.register_service(name=options.name, account=options.account)
+        account = options.account and await account_id_of(client, options.account)
+        service = await client.register_service(name=options.name, account=account)
         registered.append(service.account)
         return await client.create_access_key(account=service.account)
 

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import AccessKeyEntry, OrganisationAccount, Service
+    from keycluster.cluster.wire.admin import AccessKeyEntry, AccountEntry, OrganisationAccount, Service
     from keycluster.cluster.wire.custody import JoinTokenEntry
 
 
@@ -14,6 +14,11 @@ ACCESS_KEYS_PER_PAGE = 1000
 async def all_access_keys(client: "KeyClient") -> "list[AccessKeyEntry]":
     pages = client.paginate(client.list_access_keys, limit=ACCESS_KEYS_PER_PAGE)
     return [key async for page in pages for key in page.access_keys]
+
+
+async def all_accounts(client: "KeyClient", *, creator: str | None = None) -> "list[AccountEntry]":
+    pages = client.paginate(client.list_accounts, creator=creator, limit=1_000)
+    return [account async for page in pages for account in page.accounts]
 
 
 SERVICES_PER_PAGE: Final = 1_000

@@ -5,9 +5,10 @@ The file is opened, and its disk space reserved, before the key is created. If d
 
 import argparse
 import json
-from collections.abc import Awaitable, Callable
+import sys
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -38,15 +39,27 @@ class NewCredentials:
     revoke: "Callable[[KeyClient], Awaitable[object]] | None" = None
     revoke_command: str = ""
     """The `keycluster` command that revokes these credentials."""
+    note: str = ""
+    """A line for standard error, such as whose account this is."""
+    facts: Mapping[str, Any] = field(default_factory=dict)
+    """The same for --json, if the credentials are saved."""
 
     @classmethod
-    def of_root(cls, response: "admin.CreateAccessKeyResponse") -> Self:
-        key = response.access_key_id
+    def of_root(
+        cls,
+        response: "admin.CreateAccessKeyResponse | admin.CreateAccountResponse",
+        *,
+        note: str = "",
+        facts: Mapping[str, Any] | None = None,
+    ) -> Self:
+        key = response.access_key_id or ""
         return cls(
             response,
             key,
-            response.secret_access_key,
+            response.secret_access_key or "",
             account=response.account,
+            note=note,
+            facts=facts or {},
             revoke=lambda client: client.deactivate_access_key(access_key_id=key),
             revoke_command=f"access-key deactivate {key}",
         )
@@ -100,6 +113,7 @@ def _print(options: argparse.Namespace, output: Output, create: Callable[[], New
         lines += [f"session token:     {made.session_token}", f"good until:        {when(made.expires)}"]
     with _delivering(made, options):
         output.result(made.answer, lines=lines)
+    _print_note(made, output)
 
 
 def _save(path: Path, options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
@@ -117,7 +131,13 @@ def _save(path: Path, options: argparse.Namespace, output: Output, create: Calla
     about = f" of account {made.account}" if made.account else ""
     if made.expires is not None:
         about = f", good until {when(made.expires)}"
-    output.result(summary, lines=[f"access key {made.access_key_id}{about}: {path}"])
+    _print_note(made, output)
+    output.result({**made.facts, **summary}, lines=[f"access key {made.access_key_id}{about}: {path}"])
+
+
+def _print_note(made: NewCredentials, output: Output) -> None:
+    if made.note and not output.json:
+        print(made.note, file=sys.stderr, flush=True)
 
 
 def _delivering(made: NewCredentials, options: argparse.Namespace) -> AbstractContextManager[None]:

@@ -18,7 +18,7 @@ SUMMARIES: Final = {
     "data": "encrypt, decrypt, sign and verify",
     "iam": "manage IAM users, roles, policies and access keys",
     "grant": "manage grants on a key",
-    "account": "review access, list accounts, and manage their quotas and organisations",
+    "account": "open, restrict, suspend and close accounts, and review access",
     "access-key": "manage root and operator access keys",
     "service": "manage services that use keys on behalf of other accounts",
     "audit": "search and verify the audit trail, and report usage",

@@ -14,6 +14,8 @@ from keycluster.cli.access.iam_identities import trust_policy_of
 from keycluster.cli.access.iam_policies import document_of
 from keycluster.cli.access.iam_providers import provider_arn
 from keycluster.cli.access.iam_sessions import role_name
+from keycluster.cli.accounts.suspension import stolen_key, to_suspend
+from keycluster.cli.common.account_names import account_id_of, account_of
 from keycluster.cli.common.connection import endpoints_file, with_client
 from keycluster.cli.common.key_names import key_id_of, store_id_of
 from keycluster.cli.common.listings import all_access_keys, all_organisation_accounts
@@ -27,7 +29,7 @@ from keycluster.console.policy_risks import condition_warnings, identity_policy_
 from keycluster.reports import last_use
 from keycluster.reports.access_reports import policy_preview, policy_risks
 from keycluster.reports.command_lines import command
-from keycluster.reports.impacts import PERMANENT, Impact, identities, keys, reversible
+from keycluster.reports.impacts import PERMANENT, Impact, accounts, identities, keys, reversible
 from keycluster.reports.last_use import if_allowed
 from keycluster.reports.recent_calls import COMMAND_SECONDS
 
@@ -238,7 +240,8 @@ async def _remove_service(client: KeyClient, options: _Options) -> Impact:
 
 
 async def _leave_organisation(client: KeyClient, options: _Options) -> Impact:
-    entry = next((each for each in await all_organisation_accounts(client) if each.account == options.account), None)
+    account = await account_id_of(client, options.account)
+    entry = next((each for each in await all_organisation_accounts(client) if each.account == account), None)
     if entry is None:
         return Impact(target=f"account {options.account}", effect="It is in no organisation.", undo="Nothing.")
     return Impact(
@@ -247,6 +250,34 @@ async def _leave_organisation(client: KeyClient, options: _Options) -> Impact:
         undo="Add the account again.",
         undo_command=command("account organisation add", entry.organisation_id, entry.account, path=entry.path),
     )
+
+
+async def _suspend_accounts(client: KeyClient, options: _Options) -> Impact:
+    key = await stolen_key(client, options)
+    impact = accounts.suspend(await to_suspend(client, options))
+    if key is None or not key.active:
+        return impact
+    ended = await _deactivate_as_operator(client, argparse.Namespace(access_key_id=key.access_key_id))
+    risks = (f"Access key {key.access_key_id} is deactivated permanently.", *ended.risks)
+    return replace(impact, risks=risks, is_lockout=ended.is_lockout)
+
+
+async def _close_account(client: KeyClient, options: _Options) -> Impact:
+    account = (await account_of(client, options.account)).account
+    # A large account's dependents take long to list, and a real run doesn't print them.
+    return await accounts.close(client, account, options.days, lists_dependents=options.dry_run)
+
+
+async def _set_guardrail(client: KeyClient, options: _Options) -> Impact:
+    impact = await accounts.replace_guardrail(client, is_removed=False)
+    if not options.dry_run:  # The file may be a pipe.
+        return impact
+    warnings = await condition_warnings(client, read_document(options.policy), PolicyKind.IDENTITY)
+    return replace(impact, risks=tuple(warnings))
+
+
+async def _reset_key_policy(client: KeyClient, options: _Options) -> Impact:
+    return accounts.reset_key_policy(options.key)
 
 
 LOOKUPS: Final[dict[str, _Lookup]] = {
@@ -285,4 +316,9 @@ LOOKUPS: Final[dict[str, _Lookup]] = {
     "service remove": _remove_service,
     "access-key deactivate": _deactivate_as_operator,
     "account organisation remove": _leave_organisation,
+    "account suspend": _suspend_accounts,
+    "account close": _close_account,
+    "account guardrail set": _set_guardrail,
+    "account guardrail remove": lambda client, _: accounts.replace_guardrail(client, is_removed=True),
+    "key reset-policy": _reset_key_policy,
 }

@@ -37,15 +37,15 @@ async def dependents_of(client: KeyClient, account: str) -> list[AccountDependen
     return [AccountDependent(name=name, via=via, count=count) for (name, via), count in sorted(counts.items())]
 
 
-async def close(client: KeyClient, account: str, days: int | None = None) -> Impact:
+async def close(client: KeyClient, account: str, days: int | None = None, *, lists_dependents: bool = True) -> Impact:
     """`account` is an id or a name. The risks name everybody outside the account who would lose access."""
     found = await client.describe_account(account=account)
     if found.state is None:
         raise errors.NotFoundException(f"There is no account {account}")
     target = f"account {label(found)}"
-    if found.state not in ("Active", "Suspended"):
+    if found.state in ("Erasing", "Closed"):
         return Impact(target=target, effect=f"None: its state is {found.state}.", undo=NO_CHANGE, state=found.state)
-    dependents = await dependents_of(client, found.account)
+    dependents = await dependents_of(client, found.account) if lists_dependents else []
     return Impact(
         target=target,
         effect="Its users, roles and root lose all access immediately, and nobody can use its keys. After "
@@ -75,7 +75,9 @@ async def _loss(client: KeyClient, dependent: AccountDependent) -> str:
 def suspend(accounts: Sequence[AccountEntry]) -> Impact:
     active = [each.name or each.account for each in accounts if each.state == "Active"]
     return Impact(
-        target=f"account{'s' if len(accounts) > 1 else ''} {', '.join(map(label, accounts))}",
+        target=f"account{'s' if len(accounts) > 1 else ''} {', '.join(map(label, accounts))}"
+        if accounts
+        else "no account",
         effect="Its users, roles and root lose all access immediately, and nobody can use its keys in this region. "
         "Nothing is deleted.",
         undo="Resume it, which affects custody." if active else NO_CHANGE,
