@@ -149,7 +149,7 @@ def test_no_command_block_for_operators_is_left_out() -> None:
     """tests/runbook/ runs all blocks that say where to run them. It runs only at night, so this tells sooner."""
     files = [*(ROOT / "tests/runbook").glob("*.py"), ROOT / "tests/support/site/site.py"]
     run = set(re.findall(r'section\("([^"]+)", "([^"]+)"', "".join(path.read_text() for path in files)))
-    for name in PAGES.keys() - {"kubernetes", "release"}:  # Those have their own tests in integrations/.
+    for name in PAGES.keys() - {"accounts", "kubernetes", "release"}:  # They have tests in other directories.
         for heading, found in blocks("(?:sh|console|bash)", PAGES[name]).items():
             assert any(map(has_place, found)) == ((name, heading) in run), (name, heading)
             assert all(map(has_place, found)) != (heading in NOT_ON_THE_SITE.get(name, ())), (name, heading)

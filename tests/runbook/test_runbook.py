@@ -18,7 +18,7 @@ from tests.support.site.slips import DISK_BY_HAND, ENVIRONMENT
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
-ACCOUNT, TEAM = "123456789012", "210987654321"
+ACCOUNT, TEAM = "123456789012", "payments"
 COMMANDS_MAX = 15
 PASSPHRASE = [("officer's key: ", "correct horse battery staple"), ("Once more: ", "correct horse battery staple")]
 WRITTEN_DOWN = [("written down: ", "yes")]

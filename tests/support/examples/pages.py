@@ -44,14 +44,26 @@ def run_page(name: str, folder: Path, *, programs_in: Mapping[str, str] | None =
     programs = [text for language, text in blocks if language == "python"]
     assert commands
     assert programs
+    output = run_commands(page, commands, folder)
+    for program in programs:
+        printed = _run([sys.executable, "-c", program], folder, programs_in or _variables(folder, os.environ["PATH"]))
+        check_shown_output(page, program, printed)
+        output += printed
+    return output
+
+
+def run_commands(page: str, commands: list[str], folder: Path) -> str:
+    """Runs some blocks of a page's text as one script, and checks their output as `run_page` does."""
     with warm_shell() as path:
-        here = {**os.environ, "PATH": f"{folder}{os.pathsep}{path}", "AWS_EC2_METADATA_DISABLED": "true"}
         script = REFUSED.sub(r"if \1; then exit 9; fi", f"printf '{SEPARATOR}'\n".join(commands))
-        outputs = _run(["bash", "-euo", "pipefail", "-c", script], folder, here).split(SEPARATOR)
-    outputs += [_run([sys.executable, "-c", one], folder, programs_in or here) for one in programs]
-    for block, printed in zip(commands + programs, outputs, strict=True):
+        outputs = _run(["bash", "-euo", "pipefail", "-c", script], folder, _variables(folder, path)).split(SEPARATOR)
+    for block, printed in zip(commands, outputs, strict=True):
         check_shown_output(page, block, printed)
     return "".join(outputs)
+
+
+def _variables(folder: Path, path: str) -> dict[str, str]:
+    return {**os.environ, "PATH": f"{folder}{os.pathsep}{path}", "AWS_EC2_METADATA_DISABLED": "true"}
 
 
 def _run(command: list[str], folder: Path, environment: Mapping[str, str]) -> str:
