@@ -53,6 +53,10 @@ UNDOABLE = [
     ("iam oidc-provider remove-audience {issuer} second", "iam oidc-provider describe {issuer}"),
     ("iam oidc-provider delete {issuer}", "iam oidc-provider list"),
     ("account organisation remove 123456789012", "account organisation list"),
+    ("account suspend tenant", "account describe tenant"),
+    ("account close tenant", "account describe tenant"),
+    ("account guardrail set other-guardrail.json", "account guardrail show"),
+    ("account guardrail remove", "account guardrail show"),
     ("service remove objects", "iam role list"),
     ("key schedule-deletion alias/disabled", "key describe alias/disabled --brief"),
     ("key delete-material alias/imported", "key describe alias/imported --brief"),
@@ -70,8 +74,13 @@ OTHERS = [
     "iam session revoke --role app",
     "iam issuer deregister {issuer}",
     "node remove n1",
+    "key reset-policy {key}",
     "access-key deactivate {access_key}",
 ]
+
+
+def denying(action):
+    return json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Deny", "Action": action, "Resource": "*"}]})
 
 
 @pytest.fixture(scope="module")
@@ -82,7 +91,10 @@ def scene(tmp_path_factory):
         client = stack.enter_context(SyncKeyClient(read_endpoints(region.endpoints_file), timeout=60))
         (directory / "keys.json").write_bytes(key_set(TokenIssuer()))
         (directory / "material.bin").write_bytes(MATERIAL)
+        (directory / "guardrail.json").write_text(denying("kms:DeriveSharedSecret"))
         for line in (
+            f"account create tenant --save {directory / 'tenant.json'}",
+            f"account guardrail set {directory / 'guardrail.json'}",
             "key create --alias alias/app --tag team=shop",
             "key create --alias alias/other",
             "key create --alias alias/disabled",
@@ -135,6 +147,7 @@ def words(scene, tmp_path, monkeypatch):
     """Turns a line into arguments, in a directory with the key policy new.json, which makes a key public."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "material.bin").write_bytes(MATERIAL)
+    (tmp_path / "other-guardrail.json").write_text(denying("kms:VerifyMac"))
     (tmp_path / "new.json").write_text(policy(allow("kms:*", "123456789012"), allow("kms:Decrypt", "*")))
     return lambda line: [*line.format(**scene[1]).split(), "--dir", str(scene[0])]
 
@@ -148,7 +161,7 @@ def test_every_destructive_command_has_a_dry_run():
     of_hsms = {name for name in destructive if name.startswith("hsm ")}
     assert (set(in_region.LOOKUPS), set(in_hsms.COMMANDS)) == (destructive - of_hsms, of_hsms)
     lines = [*OTHERS, *(line for line, _ in UNDOABLE)]
-    assert [name for name in in_region.LOOKUPS if not any(line.startswith(f"{name} ") for line in lines)] == []
+    assert [name for name in in_region.LOOKUPS if not any(f"{line} ".startswith(f"{name} ") for line in lines)] == []
 
 
 @pytest.mark.parametrize("line", [*OTHERS, *(line for line, _ in UNDOABLE)])

@@ -70,6 +70,7 @@ NOT_LOOKED_UP = {
         ("key promote KEY", "key drop-replica --key", "key readmit-replica --key", "key accept-single-copy --key"),
         "an operator names any account's key, by its id",
     ),
+    "key reset-policy KEY": "an operator names any account's key, by its id",
     "key take-back KEY": "a lost key has no alias in the region",
     "region confirm-restore --root-manages": "an operator names any account's key, by its id",
     "audit query --key": "an alias stands for all its keys: tests/console/test_searches_agree.py",

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cluster.wire.arn import resource_of
 
@@ -28,6 +29,7 @@ PROGRESS_S: Final = (0.1, 5.0)
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    commands = noun(commands, "account")
     review = region_command(
         commands, "review", "review who can use the account's keys", _review, description=DESCRIPTION
     )

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from keycluster.cli.access import account_review
 from keycluster.cli.common.account_names import ACCOUNT_HELP, account_of
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.listings import all_access_keys, all_accounts, all_services
@@ -28,7 +27,6 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         examples=["acme"],
     )
     describe.add_argument("account", metavar="ACCOUNT", help=ACCOUNT_HELP)
-    account_review.add_to(accounts)
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:

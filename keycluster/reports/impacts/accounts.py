@@ -6,11 +6,11 @@ from typing import Final
 
 from keycluster.client import errors
 from keycluster.client.key_client import KeyClient
-from keycluster.cluster.schema.limits import DELETION_WINDOW_DAYS_DEFAULT
 from keycluster.cluster.wire.admin import AccountDependent, AccountEntry
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import NO_CHANGE, PERMANENT, Impact, restoring
 
+CLOSURE_DAYS_DEFAULT: Final = 30
 _ACCESS_BY: Final = {"key-policy": "key policy", "grant": "grant", "role": "role"}
 _RELATED: Final = {"replica": "replica", "primary": "primary key", "sibling": "other replica"}
 
@@ -49,7 +49,7 @@ async def close(client: KeyClient, account: str, days: int | None = None, *, lis
     return Impact(
         target=target,
         effect="Its users, roles and root lose all access immediately, and nobody can use its keys. After "
-        f"{days or DELETION_WINDOW_DAYS_DEFAULT} days the region deletes its {counted(found.keys, 'key')}, whatever "
+        f"{days or CLOSURE_DAYS_DEFAULT} days the region deletes its {counted(found.keys, 'key')}, whatever "
         "their policies, and its identities, grants and providers. Data under those keys is then unreadable.",
         undo="Resume the account before then. That also ends its suspension. Afterwards, this can't be undone.",
         undo_command=command("account resume", found.name or found.account),

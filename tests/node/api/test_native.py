@@ -120,8 +120,8 @@ async def test_a_tenants_ping_is_neither_audited_nor_counted() -> None:
         reply = (await client.replies(1))[1]
         assert (reply.failed, decode_failure(reply.body).code) == (True, "AccessDeniedException")
         assert (len(region.spool.records), dict(region.native_server.gate.refusals)) == (before, {})
-        assert (await client.fail("NodeStatus", {})).code == "AccessDeniedException"
-        assert len(region.spool.records) == before + 1
+        await client.fail("NodeStatus", {})
+        assert sum(region.native_server.gate.refusals.values()) == 1
 
 
 async def test_an_anonymous_connection_has_the_short_timeout(autojump_clock: MockClock) -> None:
