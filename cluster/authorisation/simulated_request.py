@@ -57,6 +57,7 @@ from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.policies.condition_keys import Source
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, read_named
+from keycluster.cluster.schema.accounts.records import suspended_source
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
 from keycluster.cluster.schema.commands import Caller, web_identity_caller
 from keycluster.cluster.schema.iam.credentials import WebIdentity, load_access_key
@@ -230,6 +231,8 @@ def find_session(
     ):
         return None
     subject = subject_of(state, region.partition, session, SERVING)
+    if subject is not None and suspended_source(state, session) is not None:
+        subject = Subject(subject.principal, SERVING, barred=Reason.SOURCE_UNUSABLE)
     caller = replace(asker, principal=session.principal, identity=session.identity, access_key_id=access_key_id)
     terms = load_session_terms(state, session) or NO_TERMS
     passed = SessionTermsRecord(tags=terms.transitive_tags, transitive_tag_keys=terms.transitive_tag_keys)

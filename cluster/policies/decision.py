@@ -29,6 +29,7 @@ class Reason(Enum):
     )
     NOT_FOR_IAM = "credentials from GetSessionToken can't call IAM"
     SUSPENDED = "the account is suspended"
+    SOURCE_UNUSABLE = "the credentials that started the session can't be used at present"
 
 
 class LimitKind(Enum):

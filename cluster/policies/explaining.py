@@ -26,6 +26,7 @@ _BARRED: Final = (
     Reason.AMBIGUOUS_TAG,
     Reason.AMBIGUOUS_CONTEXT,
     Reason.SUSPENDED,
+    Reason.SOURCE_UNUSABLE,
 )
 """The denials that no statement decides. AWS has no messages for them."""
 

@@ -57,9 +57,10 @@ class Statement(Shape, frozen=True, kw_only=True):
     """Identifies a statement in a policy."""
 
     policy_type: str
-    """`key policy`, `identity policy`, `trust policy`, `permissions boundary` or `session policy`."""
+    """`key policy`, `identity policy`, `trust policy`, `permissions boundary`, `session policy` or `guardrail`."""
     policy_name: str
-    """The ARN of a managed policy, or the name of an inline one. A group's is followed by `of group` and its name."""
+    """The ARN of a managed policy, or the name of an inline one. A group's is followed by `of group` and its name.
+    Empty for the guardrail."""
     number: int
     """The statement's position in the policy, starting at 1."""
     sid: str | None = None
@@ -414,6 +415,10 @@ class GetAuthorizationDetailsResponse(Shape, frozen=True, kw_only=True):
     organisation_path: str = ""
     service: str = ""
     """The principal of the service that owns the account, if any."""
+    guardrail_for_own: tuple[ActionAccess, ...] = ()
+    guardrail_for_others: tuple[ActionAccess, ...] = ()
+    """The reviewed actions that the region's guardrail denies on the account's keys and roles, always or under
+    conditions: to the account's own principals, and to all others. On the last page only."""
     next_marker: str | None = None
 
 

@@ -14,10 +14,11 @@ from typing import Final, NamedTuple
 
 from keycluster.cluster.authorisation.analysis.bounds import PrincipalAnalysis, ResourceAnalysis, Work, actions_on
 from keycluster.cluster.authorisation.analysis.grant_bounds import GrantBounds
+from keycluster.cluster.authorisation.analysis.guardrail_bounds import SUMMARISED_ACTIONS
 from keycluster.cluster.authorisation.grants import grantee_names, use
 from keycluster.cluster.authorisation.request_context import Values, values_of_key
 from keycluster.cluster.authorisation.sharing import EVERYBODY, accounts_allowed
-from keycluster.cluster.policies import BETWEEN_ACCOUNTS, PolicyKind
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.policies.conditions import Resources
 from keycluster.cluster.policies.principal_element import known_as
 from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
@@ -28,7 +29,7 @@ from keycluster.review.principals import Parties, Party
 from keycluster.review.snapshot import ReviewedKey
 
 _READS: Final = ("kms:Describe", "kms:GetKey", "kms:List")
-REVIEWED_ACTIONS: Final = (BETWEEN_ACCOUNTS | {"kms:PutKeyPolicy", "kms:ReplicateKey"}) - {"kms:RevokeGrant"}
+REVIEWED_ACTIONS: Final = SUMMARISED_ACTIONS - {"kms:RevokeGrant"}
 """The actions that are reviewed. Reads count only for principals outside the account."""
 
 

@@ -56,6 +56,10 @@ class Parties:
         self._details = {each.unique_id: each for each in snapshot.identities}
         self._ids = {_kind_and_name(each.arn): each.unique_id for each in snapshot.identities}
         of_account = snapshot.account
+        self._own_bounds, self._others_bounds = (
+            {action: one.decision for one in bounds for action in one.actions}
+            for bounds in (of_account.guardrail_for_own, of_account.guardrail_for_others)
+        )
         self.values: dict[tuple[str, str], tuple[str, ...]] = {("aws:RequestedRegion", ""): (of_account.region,)}
         if of_account.organisation_id:
             self.values[ORGANISATION_ID, self.account] = (of_account.organisation_id,)
@@ -68,7 +72,8 @@ class Parties:
         """The identities of the root, the users and the roles."""
 
     def _add(self, identity: str, candidate: Candidate) -> None:
-        loaded = LoadedPrincipal(candidate, ANY_REQUEST, lambda *at: self.values.get(at, ()), {})
+        bounds = self._own_bounds if candidate.principal.account == self.account else self._others_bounds
+        loaded = LoadedPrincipal(candidate, ANY_REQUEST, lambda *at: self.values.get(at, ()), {}, None, bounds)
         self.by_identity[identity] = Party(loaded, candidate.compile())
 
     def _own(self, identity: IdentityDetails, session_name: str) -> Candidate:
@@ -154,7 +159,8 @@ class Parties:
 
     def leaving(self, party: Party) -> AccessDecision:
         """Decides whether one of the account's principals may assume a role of another account."""
-        analysis = PrincipalAnalysis(AnyIdentityAnalysis(self.partition, self.account, Work()), *party)
+        loaded = party.loaded._replace(guardrail_bounds={})  # They hold only for this account's roles.
+        analysis = PrincipalAnalysis(AnyIdentityAnalysis(self.partition, self.account, Work()), loaded, party.subject)
         return analysis.decision(ASSUME_ROLE)
 
 

@@ -12,7 +12,7 @@ from keycluster.cluster.policies import Policy
 from keycluster.cluster.policies.conditions import WrittenCondition
 from keycluster.cluster.policies.trust import CLAIMS_OF_NO_SUBJECT, trust_problem
 from keycluster.cluster.schema.keys.records import AWS_KMS
-from keycluster.cluster.wire.access import AccessDecision, IdentityDetails
+from keycluster.cluster.wire.access import CONDITIONAL, AccessDecision, IdentityDetails
 from keycluster.reports.access_reports import LIMITED_TEXT
 from keycluster.reports.role_chains import OUTSIDE
 from keycluster.review.findings import (
@@ -201,6 +201,8 @@ def _left_out(snapshot: Snapshot, thresholds: Thresholds, *, is_inconsistent: bo
             f"other regions' policies and uses of {count:,} multi-Region keys, whose replicas decrypt the same data: "
             "review those regions too"
         )
+    if any(one.decision.access == CONDITIONAL for one in (*account.guardrail_for_own, *account.guardrail_for_others)):
+        yield "the conditions of the region's guardrail, which may deny conditional access: see `keycluster key access`"
     if is_inconsistent:
         yield "policies or groups that changed during the review: run it again"
     if tracked is None:

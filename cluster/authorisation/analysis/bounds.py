@@ -8,18 +8,29 @@ runs of the real `decide` bound the decisions of all possible requests:
     worst case    the opposite.                                                 If it allows, every request is allowed.
 
 Anything else is conditional. That includes conditions that contradict each other, since each is assumed separately.
+The guardrail then limits the result (`guardrail_bounds.py`).
 """
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace as replace_field
-from functools import cache, partial
+from functools import partial
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.analysis.candidates import ANY_SESSION, UNKNOWN_ACCOUNT, Candidate
 from keycluster.cluster.authorisation.analysis.grant_bounds import NO_GRANTS, GrantBounds
+from keycluster.cluster.authorisation.analysis.guardrail_bounds import (
+    CONDITIONS_MAX,
+    OF_ACCOUNT,
+    RULE_STEPS,
+    Guardrail,
+    GuardrailAnalysis,
+    keys_of_action,
+    within,
+)
 from keycluster.cluster.authorisation.analysis.strangers import (
     fails_for_strangers,
     holds_for_strangers,
@@ -66,21 +77,18 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, DENIED, AccessCondition, AccessDecision, Statement
 
-CONDITIONS_MAX: Final = 8
 TEXT_CHARACTERS_MAX: Final = 500
 QUOTED_TESTS_MAX: Final = 50
 """More tests than fit into `TEXT_CHARACTERS_MAX`."""
 ACTION_STEPS: Final = 1_500
 """The cost of looking up one action's rules in one policy. Steps are those of `policies/budget.py`."""
 RUN_STEPS: Final = 10_000
-RULE_STEPS: Final = 1_000
 
 _NO_KEY_POLICY: Final = frozenset({"kms:ListAliases", "kms:RetireGrant"})
 _OF_IMPORTS: Final = frozenset({"kms:GetParametersForImport", "kms:ImportKeyMaterial", "kms:DeleteImportedKeyMaterial"})
-_OF_ACCOUNT: Final = frozenset({"kms:CallerAccount", "aws:PrincipalAccount"})
 _OF_FOREIGN_PRINCIPAL: Final = frozenset(
     key.name for key in KEYS.values() if key.source is Source.QUESTION and not key.name.startswith("aws:Resource")
-) - {*_OF_ACCOUNT, "kms:TrailingDaysWithoutKeyUsage"}
+) - {*OF_ACCOUNT, "kms:TrailingDaysWithoutKeyUsage"}
 _OF_REQUEST: Final = frozenset({*FACTS_OF_CALLER, *TIME_KEYS}) - {*FACTS_OF_TOKEN}
 _OF_SESSION: Final = frozenset({*FACTS_OF_TOKEN, "aws:PrincipalTag"})
 _OF_RESOURCE: Final = frozenset(
@@ -121,12 +129,6 @@ def actions_on(key: KeyRecord) -> tuple[str, ...]:
     return tuple(action for action in dict.fromkeys(actions) if action not in impossible)
 
 
-@cache
-def _keys_of(action: str) -> frozenset[str]:
-    """Returns the condition keys whose values come from the parameters of this action's requests."""
-    return frozenset(key.name for key in KEYS.values() if action in key.actions and key.source is not Source.FIXED)
-
-
 def _strings(values: object) -> list[str]:
     """Returns a condition's values, which a policy may write as one value or as a list."""
     return [str(value) for value in (values if isinstance(values, list) else [values])]
@@ -161,6 +163,9 @@ class LoadedPrincipal(NamedTuple):
     known: KnownRequest
     context: Context
     grants: Mapping[str, GrantBounds]
+    guardrail: Guardrail | None = None
+    guardrail_bounds: Mapping[str, AccessDecision] = MappingProxyType({})
+    """By action. A review has these in place of the guardrail."""
 
 
 class EvaluatedTest(NamedTuple):
@@ -282,7 +287,7 @@ class PrincipalAnalysis:
     def __init__(self, on: ResourceAnalysis, loaded: LoadedPrincipal, subject: Subject) -> None:
         """`subject` has the candidate's compiled policies."""
         self._on, self._loaded, self._real_subject, self._work = on, loaded, subject, on.work
-        self._candidate, self._known, self._context, self._grants = loaded
+        self._candidate, self._known, self._context, self._grants = loaded[:4]
         candidate, principal = loaded.candidate, subject.principal
         self._is_foreign = principal.account != on.account
         self._open_keys = {*_OF_REQUEST, *(_OF_RESOURCE if on.is_any else on.hidden_keys)}
@@ -309,6 +314,11 @@ class PrincipalAnalysis:
             limits=tuple(Limit(limit.kind, tuple(map(on.view, limit.policies))) for limit in subject.limits),
         )
         self._testing = Meter(2 * DECISION_STEPS_MAX)
+        self._guardrail: GuardrailAnalysis | None = None
+        if loaded.guardrail is not None:
+            self._guardrail = GuardrailAnalysis(
+                loaded.guardrail, self._is_open, (lambda _: True) if on.is_any else None
+            )
         self._open: dict[tuple[_Deferred, frozenset[str]], frozenset[int]] = {}
         self._outcomes: dict[int, tuple[_Deferred, int, bool]] = {}
         self._decisions: dict[tuple[object, ...], tuple[AccessDecision, list[Rules]]] = {}
@@ -324,6 +334,17 @@ class PrincipalAnalysis:
         return other
 
     def decision(self, action: str) -> AccessDecision:
+        return self._guarded(self._unguarded(action), action)
+
+    def _guarded(self, decision: AccessDecision, action: str) -> AccessDecision:
+        bound = self._loaded.guardrail_bounds.get(action)
+        if self._guardrail is not None and decision.access != DENIED:
+            before = self._guardrail.steps
+            bound = self._guardrail.bound(self._question(action))
+            self._work.spend(self._guardrail.steps - before)
+        return within(decision, bound, is_anyone=self._candidate.type == "anyone")
+
+    def _unguarded(self, action: str) -> AccessDecision:
         """Returns the same object for actions that the same statements and grants decide in the same way."""
         rules = self._on.rules(self._policies, action)
         if rules is None:  # The decision ends before it tests any condition.
@@ -335,7 +356,7 @@ class PrincipalAnalysis:
             action.endswith("KeyPolicy"),  # `decide` has special cases for repairing a policy, and for roles.
             action == "sts:AssumeRole",
             action.endswith("Alias"),
-            self._is_static or _keys_of(action),
+            self._is_static or keys_of_action(action),
             (action in self._grants or (self._on.is_any and any(allows for _, allows in rules))) and action,
         )
         if inputs not in self._decisions:
@@ -347,7 +368,14 @@ class PrincipalAnalysis:
 
     def compare(self, after: "PrincipalAnalysis", action: str) -> tuple[AccessDecision, AccessDecision, bool]:
         """Returns the decisions in `after`, a result of `under`, and here, and whether they are certain to agree."""
-        will, was = after.decision(action), self.decision(action)
+        will, was, is_same = self._compare_unguarded(after, action)
+        will, was = self._guarded(will, action), self._guarded(was, action)
+        return will, was, is_same or will.access == was.access == DENIED
+
+    def _compare_unguarded(
+        self, after: "PrincipalAnalysis", action: str
+    ) -> tuple[AccessDecision, AccessDecision, bool]:
+        will, was = after._unguarded(action), self._unguarded(action)
         is_session = self._subject.principal.type == "AssumedRole"
         is_widened = is_session and (was.access, will.access) == (CONDITIONAL, ALLOWED)
         is_plain = will.access != was.access or was.access == DENIED or (was.access == ALLOWED and not is_session)
@@ -522,7 +550,7 @@ class PrincipalAnalysis:
 
     def _open_tests(self, deferred: _Deferred, action: str) -> frozenset[int]:
         """Returns the positions of a rule's open tests."""
-        tests, at = deferred.rule.tests, (deferred, _keys_of(action))
+        tests, at = deferred.rule.tests, (deferred, keys_of_action(action))
         self._work.spend(RULE_STEPS * len(tests))
         if at not in self._open:
             self._open[at] = frozenset(
@@ -537,7 +565,7 @@ class PrincipalAnalysis:
         self, deferred: _Deferred, place: int, key: ConditionKey, operator: Operator | None, action: str
     ) -> bool:
         """Whether a test's outcome depends on an unknown value of `key`. `operator` is None if it has variables."""
-        if key.name in _OF_ACCOUNT:
+        if key.name in OF_ACCOUNT:
             return self._is_account_open(deferred, place)
         if not self._is_open(key, action):
             return False
@@ -570,7 +598,7 @@ class PrincipalAnalysis:
         return not all(value.isdigit() or value == "${aws:ResourceAccount}" for value in _strings(values))
 
     def _is_open(self, key: ConditionKey, action: str) -> bool:
-        is_of_request = action in key.actions and key.source is not Source.FIXED  # `_keys_of` lacks tokens' claims.
+        is_of_request = action in key.actions and key.source is not Source.FIXED  # Includes tokens' claims.
         return key.name not in self._known.names and (key.name in self._open_keys or is_of_request)
 
     def _source(self, deferred: _Deferred) -> dict[str, Any]:

@@ -19,9 +19,11 @@ from keycluster.cluster.authorisation.analysis.bounds import (
 )
 from keycluster.cluster.authorisation.analysis.candidates import Candidate, Candidates
 from keycluster.cluster.authorisation.analysis.grant_bounds import load_grant_bounds
+from keycluster.cluster.authorisation.analysis.guardrail_bounds import Guardrail
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import NO_VALUES, ContextLoader, Sender, Values
 from keycluster.cluster.policies import Policy
+from keycluster.cluster.policies.condition_keys import SUSPENSION
 from keycluster.cluster.wire import access
 
 LOAD_STEPS: Final = 3_000_000
@@ -61,8 +63,10 @@ class LoadedPage(NamedTuple):
 class PageLoader:
     """Reads all rows that the analysis of one page may need."""
 
-    def __init__(self, sender: Sender, candidates: Candidates, of_resource: Values = NO_VALUES) -> None:
-        self._state, self._candidates = sender.state, candidates
+    def __init__(
+        self, sender: Sender, guardrail: Guardrail | None, candidates: Candidates, of_resource: Values = NO_VALUES
+    ) -> None:
+        self._state, self._guardrail, self._candidates = sender.state, guardrail, candidates
         self._contexts, self._values = ContextLoader(sender), of_resource
         self._steps = 0
 
@@ -95,8 +99,10 @@ class PageLoader:
         self._steps += PRINCIPAL_STEPS + sum(one.steps for one in grants.values())
         self._steps += sum(5_000 + 4 * len(record.document) for record in candidate.records)
         accounts = (principal.account, self._candidates.account)
-        context = self._contexts.load(accounts, key_id or "", of_request=known.values, of_key=self._values)
-        return LoadedPrincipal(candidate, known, context, grants)
+        # Rule A9: a report must not reveal that another account is suspended. If the caller's were, it couldn't call.
+        values = {**self._values, (SUSPENSION, principal.account): ()}
+        context = self._contexts.load(accounts, key_id or "", of_request=known.values, of_key=values)
+        return LoadedPrincipal(candidate, known, context, grants, self._guardrail)
 
 
 def decisions(on: ResourceAnalysis, loaded: LoadedPrincipal, subject: Subject, *, with_denied: bool = False) -> Row:

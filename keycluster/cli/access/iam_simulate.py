@@ -25,7 +25,11 @@ DESCRIPTION: Final = (
 NOT_ALLOWED: Final = 1
 FROM_FILE: Final = "token:"
 TOKEN_BYTES_MAX: Final = 65_536
-POLICIES: Final = {"key policy": "the key policy", "trust policy": "the role's trust policy"}
+POLICIES: Final = {
+    "key policy": "the key policy",
+    "trust policy": "the role's trust policy",
+    "guardrail": "the region's guardrail",
+}
 LIMITS: Final = {"permissions boundary": "the permissions boundary", "session policy": "a session policy"}
 
 

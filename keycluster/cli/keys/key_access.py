@@ -173,7 +173,7 @@ def _reasons(decision: "access.AccessDecision") -> Iterator[str]:
 def _source(statement: "access.Statement | None", grant_id: str | None) -> str:
     if statement is None:
         return f"grant {grant_id}" if grant_id else ""
-    name = "" if statement.policy_type in ("key policy", "trust policy") else f" {statement.policy_name}"
+    name = "" if statement.policy_type in ("key policy", "trust policy", "guardrail") else f" {statement.policy_name}"
     sid = f' "{statement.sid}"' if statement.sid else ""
     group = f" of group {statement.group}" if statement.group else ""
     return f"{statement.policy_type}{name}{group}, statement {statement.number}{sid}"

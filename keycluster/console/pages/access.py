@@ -123,8 +123,8 @@ class Links:
         name = statement.policy_name
         if statement.policy_type == "key policy":
             return f"key policy, {place}", f"{url('/keys', self.key_id, 'policy')}#statement-{statement.number}"
-        if statement.policy_type == "trust policy":
-            return f"trust policy, {place}", ""
+        if statement.policy_type in ("trust policy", "guardrail"):
+            return f"{statement.policy_type}, {place}", ""
         inline, _, group = name.partition(" of group ")
         if name.startswith("arn:"):
             href = url("/identities/policies/view", arn=name)

@@ -62,7 +62,7 @@ def _changes_url(event: TrailEvent, target: str, statement: Statement) -> str:
         return url("/audit", key=target, operation="PutKeyPolicy", **since)
     if statement.policy_type == "trust policy":
         return url("/audit", resource=target, operation="iam:UpdateAssumeRolePolicy", **since)
-    if not statement.number or statement.policy_type == "session policy":
+    if not statement.number or statement.policy_type in ("session policy", "guardrail"):
         return ""
     name = statement.policy_name.partition(" of group ")[0]
     return url("/audit", resource=name if name.startswith("arn:") else f"policy/{name}", **since)

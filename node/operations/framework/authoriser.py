@@ -19,6 +19,7 @@ from keycluster.cluster.authorisation.authorise import (
     check_end,
     further_actions,
 )
+from keycluster.cluster.authorisation.denials import denial
 from keycluster.cluster.authorisation.guardrail import guardrail_of
 from keycluster.cluster.authorisation.principal_policies import NO_SESSION_POLICIES
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
@@ -226,6 +227,14 @@ class Authoriser:
             authorise_on(
                 self.subject(caller), action, resource, self._context(caller, action, request, None, of_resource)
             )
+
+    def check_guardrail(self, caller: Caller, action: str) -> None:
+        """Raises AccessDeniedException if the guardrail denies an action that needs no permission."""
+        if self.guardrail() is not None:
+            subject = self.subject(caller)
+            request = subject.request(action, "*", caller.account, self._context(caller, action, None, None))
+            if (decision := subject.guardrail_denial(request)) is not None:
+                raise denial(request, decision)
 
     def check_command(self, caller: Caller, action: str, key: CachedKey | None, body: Body) -> None:
         """Raises the error that `apply` would raise in this node's state, for a command that no grant can allow.

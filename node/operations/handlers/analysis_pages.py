@@ -2,11 +2,18 @@
 
 from hashlib import sha256
 
+from keycluster.cluster.authorisation.analysis.guardrail_bounds import Guardrail
 from keycluster.cluster.authorisation.analysis.pages import Cursor
 from keycluster.cluster.authorisation.request_context import Sender
+from keycluster.cluster.schema.accounts.guardrail import load_guardrail
 from keycluster.cluster.wire.errors import InvalidMarkerException, KMSInternalException
 from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.handlers.pagination import Listing, give, take
+
+
+def current_guardrail(call: Invocation) -> Guardrail | None:
+    policy, record = call.node.authoriser.guardrail(), load_guardrail(call.node.view, call.node.region_record)
+    return None if policy is None or record is None else Guardrail(policy, record.policy)
 
 
 def sender_now(call: Invocation) -> Sender:

@@ -38,6 +38,12 @@ CONDITIONS = (
     {"StringEquals": {"kms:ViaService": "objects.us-east-1.amazonaws.com"}},
     {"StringEquals": {"kms:KeySpec": "SYMMETRIC_DEFAULT"}, "NotIpAddress": {"aws:SourceIp": "192.0.2.0/24"}},
 )
+OF_ACCOUNTS = (
+    {"StringNotEquals": {"aws:PrincipalAccount": ["${aws:ResourceAccount}", THIRD]}},
+    {"StringNotEquals": {"aws:PrincipalAccount": "${aws:ResourceAccount}"}},
+    {"ArnNotLike": {"aws:PrincipalArn": f"arn:aws:iam::{THIRD}:user/*"}},
+    {"StringEquals": {"aws:ResourceAccount": GUEST}},
+)
 
 
 class World:
@@ -147,8 +153,18 @@ def new_world(tmp_path):
         yield World(node)
 
 
+def random_guardrail(draw):
+    """It spares the calls that set up and analyse the keys."""
+    actions = [f"kms:{name}" for name in ACTIONS]
+    statements = [deny(draw.sample(actions, 2), Condition=one) for one in draw.sample([*CONDITIONS, *OF_ACCOUNTS], 3)]
+    if draw.random() < 0.3:
+        statements.append(deny(draw.choice(actions), Resource=f"arn:aws:kms:*:{draw.choice([OWNER, GUEST])}:key/*"))
+    return policy(*statements)
+
+
+@pytest.mark.parametrize("has_guardrail", [False, True])
 @pytest.mark.parametrize("batch", range(BATCHES))
-def test_the_matrix_and_the_preview_agree_with_real_calls(new_world, batch):
+def test_the_matrix_and_the_preview_agree_with_real_calls(new_world, batch, has_guardrail):
     world, counts = new_world, Counter()
     for seed in range(batch * BATCH_SIZE, (batch + 1) * BATCH_SIZE):
         draw = random.Random(seed)
@@ -160,6 +176,8 @@ def test_the_matrix_and_the_preview_agree_with_real_calls(new_world, batch):
             fields = {"Constraints": {kind: {"team": draw.choice(["red", "blue"])}}} if kind else {}
             fields |= {"GranteePrincipal": draw.choice(world.names), "Operations": draw.sample(ACTIONS[:3], 2)}
             world.ask("CreateGrant", KeyId=key, **fields)
+        if has_guardrail:
+            world.node.ask(world.node.operator, "SetGuardrail", Policy=random_guardrail(draw))
         before, changes = world.matrix(key), world.entries("PreviewKeyPolicy", "Changes", KeyId=key, Policy=text)
         assert world.matrix(key) == before
         world.ask("PutKeyPolicy", KeyId=key, Policy=text)
@@ -168,7 +186,9 @@ def test_the_matrix_and_the_preview_agree_with_real_calls(new_world, batch):
             if at in changes:
                 decision = changes[at]["Decision"]
                 # Only the preview marks an allowed session whose own policies begin to count.
-                is_limited = any("session's own policies" in one["Text"] for one in decision.get("Conditions", ()))
+                is_limited = ["session's own policies" in one["Text"] for one in decision.get("Conditions", ())] == [
+                    True
+                ]
                 assert ("allowed" if is_limited else decision["Access"]) == after[at]["Access"], (seed, at)
             elif at[0] != "*":  # It stands for other accounts in each policy.
                 assert before[at]["Access"] == after[at]["Access"], (seed, at)
@@ -182,6 +202,11 @@ def test_the_matrix_and_the_preview_agree_with_real_calls(new_world, batch):
                     allowed = world.may(caller, action, key, context, source)
                     counts[cell, allowed] += 1
                     assert cell != ("denied" if allowed else "allowed"), (seed, caller.principal, action, context)
+                if caller in (world.root, world.alice, world.bob):
+                    simulated = world.ask(
+                        "SimulateAccess", Principal=caller.principal, ActionName=f"kms:{action}", Resource=key
+                    )
+                    assert simulated["Allowed"] == world.may(caller, action, key, {}, caller.source), (seed, action)
     print(f"\n{BATCH_SIZE} policy sets, {counts.total()} calls by cell and outcome: {dict(counts)}")
     assert len(counts) == 4
     assert counts["conditional", True] + counts["conditional", False] < counts.total() / 2

@@ -25,7 +25,14 @@ from keycluster.cluster.schema.iam.services import service_of
 from keycluster.cluster.wire import access
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.slow import Cost, authorised_once, in_thread, load_then_analyse
-from keycluster.node.operations.handlers.analysis_pages import digest_of, marker_for, position_of, sender_now, start_of
+from keycluster.node.operations.handlers.analysis_pages import (
+    current_guardrail,
+    digest_of,
+    marker_for,
+    position_of,
+    sender_now,
+    start_of,
+)
 
 _Job = Callable[[], tuple[tuple[access.PrincipalAccess, ...], Cursor | None]]
 
@@ -65,7 +72,8 @@ def _load_roles(
     service = service_of(call.node.view, account)
     only_named = not any(trusts_unnamed(policy, account) for _, policy in roles)
     candidates = Candidates(call.node.view, partition, account, named, only_named=only_named)
-    page = PageLoader(sender_now(call), candidates).page(tuple(role_arn(partition, role) for role, _ in roles), start)
+    loader = PageLoader(sender_now(call), current_guardrail(call), candidates)
+    page = loader.page(tuple(role_arn(partition, role) for role, _ in roles), start)
 
     def analyse() -> tuple[tuple[access.PrincipalAccess, ...], Cursor | None]:
         analysis = PageAnalysis()
@@ -101,7 +109,8 @@ def get_identity_access(call: Invocation, request: access.GetIdentityAccessReque
 def _load_identities(call: Invocation, start: Cursor) -> _Job:
     partition, account = call.node.region_record.partition, call.caller.account
     candidates = Candidates(call.node.view, partition, account, {})
-    page = PageLoader(sender_now(call), candidates).page(IDENTITY_ACTIONS, start)
+    loader = PageLoader(sender_now(call), current_guardrail(call), candidates)
+    page = loader.page(IDENTITY_ACTIONS, start)
 
     def analyse() -> tuple[tuple[access.PrincipalAccess, ...], Cursor | None]:
         analysis = PageAnalysis()

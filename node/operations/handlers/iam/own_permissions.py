@@ -21,6 +21,7 @@ from keycluster.cluster.authorisation.simulated_request import (
     SimulationResult,
 )
 from keycluster.cluster.policies import Reason
+from keycluster.cluster.policies.condition_keys import SUSPENSION
 from keycluster.cluster.schema.keys.grants import OPERATIONS, load_grantee, operation_names
 from keycluster.cluster.wire.access import GetCallerPermissionsRequest, GetCallerPermissionsResponse
 from keycluster.cluster.wire.arn import account_of
@@ -43,6 +44,7 @@ def get_caller_permissions(call: Invocation, request: GetCallerPermissionsReques
     if resource.startswith("arn:") and account_of(resource) != call.caller.account:
         raise ValidationException("The resource must be in the caller's account")
     call.node.authoriser.precompile(call.caller)
+    call.node.authoriser.check_guardrail(call.caller, call.operation.action)
     actions = tuple(dict.fromkeys(action for action in request.action_names if action.startswith(_SERVICES)))
     return load_then_analyse(call, partial(_load, call, actions, resource), Cost.OWN_PERMISSIONS)
 
@@ -99,7 +101,8 @@ def _is_always_denied(who: SimulatedCaller, found: SimulationResult) -> bool:
         return False
 
     def recording(name: str, part: str) -> tuple[str, ...]:
-        tested.add(name)
+        if name != SUSPENSION:  # Every decision asks for it, and no request chooses it.
+            tested.add(name)
         return request.context(name, part)
 
     who.subject.decide(replace(request, context=recording), found.policies[0] if found.record else None)

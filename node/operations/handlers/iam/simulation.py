@@ -3,10 +3,11 @@
 As in AWS, the caller needs `iam:SimulatePrincipalPolicy` on the user or role. It learns as much as that principal would
 by making the request. Further details need permission to read them: statements of a key policy or trust policy are
 shown only to callers who may get that policy, and a grant only to those who may list grants. Nothing is therefore
-revealed about another account's policies.
+revealed about another account's policies. Of the guardrail, only a statement's number and Sid are shown.
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -26,6 +27,7 @@ from keycluster.cluster.authorisation.simulated_request import (
 )
 from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
 from keycluster.cluster.policies import Decision, PolicyKind, Reason
+from keycluster.cluster.policies.decision import LimitKind
 from keycluster.cluster.schema.iam.aws_policies import is_aws_policy
 from keycluster.cluster.schema.iam.groups import groups_of_user
 from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX, load_user
@@ -99,6 +101,7 @@ def _load(call: Invocation, request: access.SimulateAccessRequest) -> tuple[Simu
     except ContextInvalid as error:
         raise ValidationException(str(error)) from None
     who = _who(call, request, now)
+    who = replace(who, subject=who.subject.under(call.node.authoriser.guardrail()))
     asked = SimulatedAction(
         action=request.action_name,
         resource=request.resource,
@@ -241,6 +244,8 @@ def _groups_by_policy(call: Invocation, who: SimulatedCaller) -> dict[str, str]:
 def _missing(found: SimulationResult) -> str | None:
     """Returns the type of policy whose lack of an Allow statement caused the denial, or None if there is no denial of
     this kind."""
+    if found.decision.limit is LimitKind.GUARDRAIL:
+        return None
     if found.decision.limit is not None and found.decision.reason is not Reason.DENIED:
         return found.decision.limit.value
     if found.decision.reason is Reason.NO_IDENTITY_POLICY:
@@ -274,7 +279,7 @@ def _statement(decision: Decision, groups: dict[str, str], *, reads_policy: bool
         return None
     return access.Statement(
         policy_type=(decision.limit or decision.kind).value,
-        policy_name=decision.policy,
+        policy_name="" if decision.limit is LimitKind.GUARDRAIL else decision.policy,
         number=decision.statement,
         sid=decision.sid or None,
         group=groups.get(decision.policy) if decision.kind is PolicyKind.IDENTITY and decision.limit is None else None,
