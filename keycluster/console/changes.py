@@ -79,7 +79,9 @@ class Change:
 Plan = Callable[[Page], Awaitable[Change]]
 
 
-def change(section: Section, path: str, *, form: Handler | None = None) -> Callable[[Plan], Plan]:
+def change(
+    section: Section, path: str, *, form: Handler | None = None, scopes: tuple[str, ...] = ()
+) -> Callable[[Plan], Plan]:
     """Registers a plan for GET and POST.
 
     `form` renders the page with the change's form, also after a failure: it then finds the user's input in `page.form`.
@@ -87,8 +89,10 @@ def change(section: Section, path: str, *, form: Handler | None = None) -> Calla
     """
 
     def register(plan: Plan) -> Plan:
-        section.routes.append(PageRoute("GET", path, wraps(plan)(partial(_show, plan, form))))
-        section.routes.append(PageRoute("POST", path, wraps(plan)(partial(_submit, plan)), is_change=True))
+        section.routes.append(PageRoute("GET", path, wraps(plan)(partial(_show, plan, form)), scopes=scopes))
+        section.routes.append(
+            PageRoute("POST", path, wraps(plan)(partial(_submit, plan)), is_change=True, scopes=scopes)
+        )
         return plan
 
     return register

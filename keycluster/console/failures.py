@@ -39,7 +39,7 @@ class Failure:
         return self.status == 403
 
 
-def failure_of(error: Exception) -> Failure:
+def failure_of(error: Exception) -> Failure:  # noqa: PLR0911  # One for each kind of error.
     """Describes a `KeyclusterError` or a `BadInput`."""
     if isinstance(error, BadInput | errors.RequestTooLarge):
         return Failure(400, "Check your input", str(error))
@@ -48,6 +48,12 @@ def failure_of(error: Exception) -> Failure:
     message = error.message or DEFAULT_MESSAGES.get(error.code, "The region gave no reason.")
     if isinstance(error, errors.AccessDeniedException):
         return Failure(403, "Access denied", message, error.code)
+    if isinstance(error, errors.ApprovalRequiredException):
+        text = (
+            f"The region has opened approval request {error.approval_request_id} for it. Repeat the change in this "
+            "session once their signatures are submitted. Or run the equivalent command, which collects them."
+        )
+        return Failure(409, "Officers must approve this", text, error.code)
     if "NotFound" in error.code or isinstance(error, errors.NoSuchEntityException):
         return Failure(404, "Not found", message, error.code)
     if error.retryable or error.status >= 500:

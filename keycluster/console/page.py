@@ -31,7 +31,7 @@ from keycluster.console.templating import templates
 Handler = Callable[["Page"], Awaitable[Response]]
 H = TypeVar("H", bound=Handler)
 
-ANY_SCOPE = ("read", "backup", "daily")
+ANY_SCOPE = ("read", "backup", "daily", "accounts")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,10 +57,12 @@ class Section:
     icon: str = ""
     """A name from templates/icons.html. A section without an icon has no entry of its own."""
     order: int = 100
+    is_for_operators: bool = False
+    """Hides its entry from other users."""
     routes: list[PageRoute] = field(default_factory=list)
 
     def is_for(self, caller: Caller) -> bool:
-        return any(route.is_for(caller) for route in self.routes)
+        return (caller.is_operator or not self.is_for_operators) and any(route.is_for(caller) for route in self.routes)
 
     def get(self, path: str, *, scopes: tuple[str, ...] = ()) -> Callable[[H], H]:
         return self._route("GET", path, scopes)

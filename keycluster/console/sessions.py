@@ -44,6 +44,8 @@ class Caller:
     account: str
     scope: str = ""
     """The limited scope of an operator's key, if it has one."""
+    is_operator: bool = False
+    """Also true if the region didn't tell. It only selects pages: the region authorises every call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,15 +89,36 @@ async def _identify(client: KeyClient, credentials: Credentials) -> tuple[Caller
         if not error.retryable and not isinstance(error, errors.AccessDeniedException):
             raise
         # Operators can see the overview with a key of limited scope, and in a region without a quorum.
+        own = credentials.access_key_id
         try:
             await client.node_status()
         except errors.KeyclusterError:
+            if not error.retryable and await _may_list_accounts(client):
+                return Caller(own, account="", scope="accounts", is_operator=True), math.inf
             raise error from None
-        own = credentials.access_key_id
         if error.retryable:
-            return Caller(own, account=""), OUTAGE_SESSION_S
-        return Caller(own, account="", scope=await _limited_scope(client, own)), math.inf
-    return Caller(identity.arn, identity.account), math.inf
+            return Caller(own, account="", is_operator=True), OUTAGE_SESSION_S
+        return Caller(own, account="", scope=await _limited_scope(client, own), is_operator=True), math.inf
+    return Caller(identity.arn, identity.account, is_operator=await _is_operator(client, identity.arn)), math.inf
+
+
+async def _is_operator(client: KeyClient, arn: str) -> bool:
+    # A user or a role is never an operator. Asking anyway would put a denial into the audit trail.
+    if any(kind in arn for kind in (":user/", ":assumed-role/")):
+        return False
+    try:
+        await client.node_status()
+    except errors.KeyclusterError as error:
+        return not isinstance(error, errors.AccessDeniedException)
+    return True
+
+
+async def _may_list_accounts(client: KeyClient) -> bool:
+    try:
+        await client.list_accounts(limit=1)
+    except errors.KeyclusterError:
+        return False
+    return True
 
 
 async def _limited_scope(client: KeyClient, access_key_id: str) -> str:

@@ -13,7 +13,7 @@ from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from tests.support.console.crawler import HOSTILE, MARK, ROUTES, crawl, fill_account, route_of
 from tests.support.console.site import console_site
-from tests.support.policy_region import allow
+from tests.support.policy_region import allow, deny, policy
 from tests.support.region.dev_region import DevRegion
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -29,6 +29,11 @@ def full(tmp_path_factory):
             store = client.describe_custom_key_stores().custom_key_stores[0].custom_key_store_id
             client.update_custom_key_store(custom_key_store_id=store, new_custom_key_store_name=HOSTILE)
             fill_account(site, site.operator)
+            client.create_account(name=f"active-{MARK}")
+            client.close_account(account=client.create_account(name=f"closing-{MARK}").account)
+            client.set_guardrail(
+                policy=policy(deny("kms:VerifyMac", Condition={"StringEquals": {"aws:username": HOSTILE}}))
+            )
             yield site
     finally:
         region.stop()
@@ -124,4 +129,4 @@ def test_hostile_strings_stay_text_on_every_page(full):
                 shown.add(view.path.split("/")[1])
     visited |= {("GET", path) for method, path in filter(None, visited) if method == "POST"}  # Its form or review.
     assert set(ROUTES) - visited == set()
-    assert shown >= {"keys", "audit", "key-stores"}
+    assert shown >= {"keys", "audit", "key-stores", "accounts"}

@@ -65,7 +65,9 @@ def test_only_operators_see_the_nodes(site):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("scope", "usable"), [("read", {"/"}), ("backup", {"/"}), ("daily", {"/", "/audit"})])
+@pytest.mark.parametrize(
+    ("scope", "usable"), [("read", {"/", "/accounts"}), ("backup", {"/"}), ("daily", {"/", "/audit", "/accounts"})]
+)
 def test_a_limited_scope_gets_only_the_pages_that_it_can_use(site, scope, usable):
     key = site.operator.client.create_scoped_access_key(account=site.operator.id, scope=scope)
     browser = site.log_in(Credentials(key.access_key_id, key.secret_access_key))

@@ -18,9 +18,10 @@ COUNTED_MAX: Final = 100
 
 @SECTION.get("/", scopes=ANY_SCOPE)
 async def overview(page: Page) -> Response:
+    if page.caller.scope == "accounts":  # It may not see the nodes, but every login leads here.
+        return page.redirect("/accounts")
     health = None
-    # A user or a role is never an operator. Asking anyway would put a denial into the audit trail at each visit.
-    if not any(kind in page.caller.arn for kind in (":user/", ":assumed-role/")):
+    if page.caller.is_operator:
         with suppress(AccessDeniedException):
             health = await region_health(page.client)
     return page.render("overview/index.html", health=health, problems=[] if health is None else problems(health))
