@@ -52,7 +52,7 @@ def test_an_account_is_created_suspended_closed_and_resumed(site):
 def test_an_account_is_named_and_bad_input_is_explained(site):
     browser, account = site.log_in(site.operator.root), site.new_account()
     view = browser.get(f"/accounts/id/{account.id}")
-    assert view.submit("Review the name", name="No Name").confirm().status == 400
+    assert view.submit("Review the name", name="No Name").status == 400
     assert view.submit("Review the closure", days="6").status == 400
     assert view.submit("Review the name", name="guardrail").confirm().dom.all("h1")[0].text == "guardrail"
     assert browser.get("/accounts/id/nobody").status == 404

@@ -144,6 +144,6 @@ def test_an_internal_error_reveals_no_value(site, account, monkeypatch, capfd):
         raise ValueError(account.root.secret_access_key)
 
     monkeypatch.setattr("keycluster.console.pages.overview.region_health", fail)
-    view = site.log_in(account.root).get("/")
+    view = site.log_in(site.operator.root).get("/")
     assert view.status == 500
     assert account.root.secret_access_key not in view.response.text + "".join(capfd.readouterr())

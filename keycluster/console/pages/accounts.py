@@ -3,6 +3,7 @@
 Under a quorum, a change that affects custody fails until officers have approved it, and is then confirmed again.
 """
 
+import re
 from functools import partial
 from typing import Final
 
@@ -11,10 +12,12 @@ from starlette.responses import Response
 from keycluster.client import errors
 from keycluster.cluster.schema.accounts.records import AccountState
 from keycluster.cluster.wire.admin import AccountEntry
+from keycluster.cluster.wire.admin.account_lifecycle import ACCOUNT_NAME
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
+from keycluster.console.forms import BadInput
 from keycluster.console.page import Page, Section
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import PERMANENT, Impact
@@ -96,6 +99,15 @@ async def show_account(page: Page) -> Response:
     return page.render("accounts/account.html", account=account, erasure=erasure, may=partial(_may, page))
 
 
+def _new_name(page: Page) -> str:
+    name = page.form.required("name")
+    if not re.fullmatch(ACCOUNT_NAME, name) or name.isdigit():
+        raise BadInput(
+            "A name has up to 63 lower-case letters, digits, dots, hyphens and underscores, and isn't a number."
+        )
+    return name
+
+
 def _done(account: str, text: str) -> Done:
     return Done(url("/accounts/id", account), text)
 
@@ -106,7 +118,7 @@ async def _creation_form(page: Page) -> Response:
 
 @change(SECTION, "/accounts/new", form=_creation_form, scopes=SCOPES["create"])
 async def create(page: Page) -> Change:
-    name, trust_policy = page.form.required("name"), page.form.text("trust_policy")
+    name, trust_policy = _new_name(page), page.form.text("trust_policy")
 
     async def apply() -> Done:
         created = await page.client.create_account(name=name, trust_policy=trust_policy or None)
@@ -139,7 +151,7 @@ async def create(page: Page) -> Change:
 
 @change(SECTION, "/accounts/id/{account}/name", scopes=SCOPES["name"])
 async def give_name(page: Page) -> Change:
-    account, name = (await _account(page)).account, page.form.required("name")
+    account, name = (await _account(page)).account, _new_name(page)
     return Change(
         "Name account",
         Impact(target=f"account {account}", effect=f"It gets the name {name}.", undo=PERMANENT),
