@@ -10,7 +10,6 @@ from typing import Final
 from starlette.responses import Response
 
 from keycluster.client import errors
-from keycluster.cluster.schema.accounts.records import AccountState
 from keycluster.cluster.wire.admin import AccountEntry
 from keycluster.cluster.wire.admin.account_lifecycle import ACCOUNT_NAME
 from keycluster.console.changes import Change, change
@@ -38,7 +37,7 @@ SCOPES: Final = {
     "close": (),
 }
 """The limited scopes that allow each step."""
-STATES: Final = tuple(state.value for state in AccountState)
+STATES: Final = ("Active", "Suspended", "Closing", "Erasing", "Closed")
 
 
 def _may(page: Page, step: str) -> bool:

@@ -244,10 +244,9 @@ def _groups_by_policy(call: Invocation, who: SimulatedCaller) -> dict[str, str]:
 def _missing(found: SimulationResult) -> str | None:
     """Returns the type of policy whose lack of an Allow statement caused the denial, or None if there is no denial of
     this kind."""
-    if found.decision.limit is LimitKind.GUARDRAIL:
-        return None
     if found.decision.limit is not None and found.decision.reason is not Reason.DENIED:
-        return found.decision.limit.value
+        limit = found.decision.limit.value
+        return None if found.decision.limit is LimitKind.GUARDRAIL else limit  # It has no Allow to lack.
     if found.decision.reason is Reason.NO_IDENTITY_POLICY:
         return PolicyKind.IDENTITY.value
     if found.decision.reason is not Reason.NO_RESOURCE_POLICY:
