@@ -182,8 +182,9 @@ def test_a_write_that_only_grants_changes_nothing():
     assert narrow(PolicyKind.IDENTITY, NO_POLICY, policy(allow("kms:*"))) == NO_POLICY
 
 
-def test_a_deleted_policy_keeps_its_denials():
-    denial = allow("kms:Decrypt") | {"Effect": "Deny"}
+@pytest.mark.parametrize("action", ["kms:Decrypt", "iam:PassRole", "cloudtrail:DescribeTrails"])
+def test_a_deleted_policy_keeps_its_denials(action):
+    denial = allow(action) | {"Effect": "Deny"}
     assert narrow(PolicyKind.IDENTITY, policy(allow("kms:*"), allow("s3:*")), NO_POLICY) == NO_POLICY
     assert json.loads(narrow(PolicyKind.IDENTITY, policy(allow("kms:*"), denial), NO_POLICY))["Statement"] == [denial]
 
