@@ -10,6 +10,7 @@ import os
 import weakref
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_SECONDS = 10.0  # Covers several failovers: an election takes 1 s, a dead node's lease another.
 FOR_EVER_SECONDS = 1e9  # Thirty years, in place of `math.inf`: deadlines are computed with it.
+ACCOUNT_DIGITS = 12
 IN_FLIGHT_MAX = 1024  # Requests on one connection; a node may allow fewer. Further calls wait in the client.
 
 
@@ -72,6 +74,19 @@ class RegionOperations(Operations):
 
     def _claim(self) -> bytes:
         return self._region.claim()
+
+
+class _AccountReads(RegionOperations):
+    def __init__(self, region: Region, *, timeout: float, account: str) -> None:
+        if not (len(account) == ACCOUNT_DIGITS and account.isascii() and account.isdigit()):
+            raise ValueError(f"an account's id has {ACCOUNT_DIGITS} digits: {account!r}")
+        super().__init__(region, timeout=timeout)
+        self._account = account
+
+    def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
+        if "/" not in operation.name:  # After an alias's lookup, the call comes here again.
+            operation = replace(operation, name=f"{self._account}/{operation.name}")
+        return super()._call(operation, request, timeout)
 
 
 def _finite(timeout: float) -> float:
@@ -267,6 +282,13 @@ class KeyClient(RegionOperations):
         """
         self._region.check_name(NodeId(node))
         return RegionOperations(self._region, timeout=self._timeout, only_at=NodeId(node))
+
+    def for_account(self, account: str) -> RegionOperations:
+        """Returns the same operations, which read the account with this id, whatever its policies say.
+
+        It needs an operator's access key with the scope `audit` or `all`. The account's trail shows each read.
+        """
+        return _AccountReads(self._region, timeout=self._timeout, account=account)
 
     def map(
         self,

@@ -78,6 +78,8 @@ _PREVIEW_KEY_POLICY = reading("PreviewKeyPolicy", access.PreviewKeyPolicyRespons
 _GET_ROLE_ACCESS = reading("GetRoleAccess", access.GetRoleAccessResponse)
 _GET_IDENTITY_ACCESS = reading("GetIdentityAccess", access.GetIdentityAccessResponse)
 _GET_AUTHORIZATION_DETAILS = reading("GetAuthorizationDetails", access.GetAuthorizationDetailsResponse)
+_LIST_GRANTS_MADE_BY = changing("ListGrantsMadeBy", admin.ListGrantsMadeByResponse)
+_REVOKE_GRANTS_MADE_BY = changing("RevokeGrantsMadeBy", admin.RevokeGrantsMadeByResponse, "key_id")
 _REGISTER_HSM_CLUSTER = changing("RegisterHsmCluster", hsm_clusters.RegisterHsmClusterResponse)
 _DEREGISTER_HSM_CLUSTER = changing("DeregisterHsmCluster", hsm_clusters.DeregisterHsmClusterResponse)
 _LIST_HSM_CLUSTERS = reading("ListHsmClusters", hsm_clusters.ListHsmClustersResponse)
@@ -1101,6 +1103,22 @@ class Operations(Calls):
         request = access.GetAuthorizationDetailsRequest(marker=marker)
         return await self._call(_GET_AUTHORIZATION_DETAILS, request, timeout)
 
+    async def list_grants_made_by(
+        self, *, access_key_id: str, marker: bytes | None = None, timeout: float | None = None
+    ) -> admin.ListGrantsMadeByResponse:
+        """Lists the grants that an access key or its sessions made, or that were made through those (paginated)."""
+        request = admin.ListGrantsMadeByRequest(access_key_id=access_key_id, marker=binary("marker", marker))
+        return await self._call(_LIST_GRANTS_MADE_BY, request, timeout)
+
+    async def revoke_grants_made_by(
+        self, *, access_key_id: str, key_id: str, grant_ids: Sequence[str], timeout: float | None = None
+    ) -> admin.RevokeGrantsMadeByResponse:
+        """Revokes grants on one key that ListGrantsMadeBy has found, whatever the key's policy."""
+        request = admin.RevokeGrantsMadeByRequest(
+            access_key_id=access_key_id, key_id=key_id, grant_ids=listed(grant_ids)
+        )
+        return await self._call(_REVOKE_GRANTS_MADE_BY, request, timeout)
+
     async def register_hsm_cluster(
         self,
         *,
@@ -1524,7 +1542,7 @@ class Operations(Calls):
         claim: bytes | None = None,
         timeout: float | None = None,
     ) -> admin.CreateScopedAccessKeyResponse:
-        """Creates an operator's access key with the scope `read`, `backup`, `daily` or `accounts`."""
+        """Creates an operator's access key with the scope `read`, `backup`, `daily`, `accounts` or `audit`."""
         request = admin.CreateScopedAccessKeyRequest(
             account=account,
             scope=scope,

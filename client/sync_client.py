@@ -133,6 +133,10 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
         self._runner.run(check)
         return SyncRegionOperations(self._runner, lambda client: client.at(node))
 
+    def for_account(self, account: str) -> SyncRegionOperations:
+        """Returns the same operations, which read the account with this id. See `KeyClient.for_account`."""
+        return SyncRegionOperations(self._runner, lambda client: client.for_account(account))
+
     def map(
         self,
         method: Callable[..., R],

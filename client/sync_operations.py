@@ -1077,6 +1077,26 @@ class SyncOperations(BlockingMethods[Operations]):
         """Lists the account's users, roles and groups with their policies (paginated)."""
         return self._run(lambda client: client.get_authorization_details(marker=marker, timeout=timeout), timeout)
 
+    def list_grants_made_by(
+        self, *, access_key_id: str, marker: bytes | None = None, timeout: float | None = None
+    ) -> admin.ListGrantsMadeByResponse:
+        """Lists the grants that an access key or its sessions made, or that were made through those (paginated)."""
+        return self._run(
+            lambda client: client.list_grants_made_by(access_key_id=access_key_id, marker=marker, timeout=timeout),
+            timeout,
+        )
+
+    def revoke_grants_made_by(
+        self, *, access_key_id: str, key_id: str, grant_ids: Sequence[str], timeout: float | None = None
+    ) -> admin.RevokeGrantsMadeByResponse:
+        """Revokes grants on one key that ListGrantsMadeBy has found, whatever the key's policy."""
+        return self._run(
+            lambda client: client.revoke_grants_made_by(
+                access_key_id=access_key_id, key_id=key_id, grant_ids=grant_ids, timeout=timeout
+            ),
+            timeout,
+        )
+
     def register_hsm_cluster(
         self,
         *,
@@ -1523,7 +1543,7 @@ class SyncOperations(BlockingMethods[Operations]):
         claim: bytes | None = None,
         timeout: float | None = None,
     ) -> admin.CreateScopedAccessKeyResponse:
-        """Creates an operator's access key with the scope `read`, `backup`, `daily` or `accounts`."""
+        """Creates an operator's access key with the scope `read`, `backup`, `daily`, `accounts` or `audit`."""
         return self._run(
             lambda client: client.create_scoped_access_key(
                 account=account, scope=scope, accounts_max=accounts_max, claim=claim, timeout=timeout

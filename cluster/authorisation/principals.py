@@ -17,6 +17,7 @@ from keycluster.cluster.authorisation.principal_policies import (
     load_identity_policies,
     load_session_policies,
 )
+from keycluster.cluster.authorisation.scopes import AUDITED_ACTIONS
 from keycluster.cluster.authorisation.stored_policies import (
     NotCompiledYet,
     PrincipalCompiler,
@@ -69,6 +70,8 @@ class Subject:
     has_session_token: bool = False
     """Whether the credentials came from GetSessionToken."""
     guardrail: Policy | None = None
+    is_auditor: bool = False
+    """Whether it is an operator who reads the principal's account. No policy or suspension then applies."""
 
     def under(self, guardrail: Policy | None) -> "Subject":
         """Returns the subject of a tenant's call in a region with this guardrail."""
@@ -84,6 +87,9 @@ class Subject:
         self, question: AccessRequest, resource_policy: Policy | None, grant: Callable[[], str] | None = None
     ) -> Decision:
         """Decides a request that `request` returned. The arguments are those of `policies.decide`."""
+        if self.is_auditor:
+            is_own = question.account == self.principal.account
+            return Decision(is_own and question.action in AUDITED_ACTIONS, Reason.AUDITOR)
         if any(question.context(SUSPENSION, account) for account in sorted({question.account, self.principal.account})):
             return Decision(False, Reason.SUSPENDED)
         if self.barred is not None:

@@ -28,6 +28,7 @@ class Reason(Enum):
         "a policy tests a name that the encryption context has several values for, under names that differ only in case"
     )
     NOT_FOR_IAM = "credentials from GetSessionToken can't call IAM"
+    AUDITOR = "an auditor may read everything in the account, and do nothing else"
     SUSPENDED = "the account is suspended"
     SOURCE_UNUSABLE = "the credentials that started the session can't be used at present"
 

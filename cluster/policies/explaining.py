@@ -27,6 +27,7 @@ _BARRED: Final = (
     Reason.AMBIGUOUS_CONTEXT,
     Reason.SUSPENDED,
     Reason.SOURCE_UNUSABLE,
+    Reason.AUDITOR,
 )
 """The denials that no statement decides. AWS has no messages for them."""
 

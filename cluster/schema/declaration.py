@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.audit.iam_fields import check_iam_fields
 from keycluster.cluster.schema.command_parts import Body
-from keycluster.cluster.schema.operation import Operation, Plane, Service
+from keycluster.cluster.schema.operation import Operation, Plane, Scope, Service
 
 B = TypeVar("B", bound=Body)
 Name = TypeVar("Name")
@@ -110,9 +110,12 @@ class Declaration(NamedTuple):
 
 
 def read(operation: Operation, *, recorded: tuple[str, ...], resources: tuple[str, ...]) -> Declaration:
-    """Declares an operation that changes nothing."""
+    """Declares an operation that changes nothing. The scope `audit` gets all reads of accounts: none has a secret."""
     if operation.service in (Service.IAM, Service.STS):
         check_iam_fields(operation.name, recorded, is_write=False)
+    # AWS's DeleteLoginProfile is a write, although it can only fail here.
+    if Scope.READ in operation.scopes or (operation.plane is Plane.READ and not operation.title.startswith("Delete")):
+        operation = replace(operation, scopes=(*operation.scopes, Scope.AUDIT))
     return Declaration(operation.name, replace(operation, recorded=recorded, resources=resources), None, None)
 
 

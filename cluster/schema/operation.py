@@ -50,6 +50,8 @@ class Scope(StrEnum):
     BACKUP = "backup"
     DAILY = "daily"
     """Everyday work and revocations: every operator operation that doesn't affect custody."""
+    AUDIT = "audit"
+    """All that `read` allows, and every account's reads, whatever its policies say. It can use no key."""
     ACCOUNTS = "accounts"
     """Creates a limited number of accounts without approvals, and lists and suspends accounts."""
     ALL = "all"

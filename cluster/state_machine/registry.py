@@ -28,6 +28,7 @@ from keycluster.cluster.state_machine.iam import (
 from keycluster.cluster.state_machine.key_stores import hsm_clusters, stores
 from keycluster.cluster.state_machine.keys import (
     aliases,
+    grant_origins,
     grants,
     imports,
     last_use,
@@ -60,6 +61,7 @@ HANDLERS: Final = handler_table(
     tags.HANDLERS,
     policies.HANDLERS,
     grants.HANDLERS,
+    grant_origins.HANDLERS,
     key_rotation.HANDLERS,
     imports.HANDLERS,
     last_use.HANDLERS,

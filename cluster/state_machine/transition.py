@@ -87,6 +87,7 @@ class Transition:
     operation: Operation | None = None  # The requested operation, if policies must allow it.
     clearances: int = 0  # The number of permission checks that the handler has made.
     changed: str = ""  # The ARN of the affected key, for the journal.
+    grant: str = ""  # The id of the grant that allowed the command, if no policy did.
     body: Body | None = None  # The command's body, which supplies condition values.
     known_subject: Subject | None = None  # Caches `subject`.
     authorised: list[str] = field(default_factory=list)  # The resources that were authorised, for the journal.
@@ -150,7 +151,10 @@ class Transition:
             wanted = given_by(self.body) if isinstance(self.body, CreateGrant) else use(action)
             grantees = partial(grantee_in, self.state)
             grant = partial(allowing_grant, grantees, key.key_id, self.subject.principal, wanted)
-            authorise_on_key(self.subject, action, key, arn=self.arn(key), policy=policy, context=context, grant=grant)
+            arn = self.arn(key)
+            self.grant = authorise_on_key(
+                self.subject, action, key, arn=arn, policy=policy, context=context, grant=grant
+            ).grant
         self.clearances += 1
 
     def authorise_on(self, resource: str, action: str, values: Values = NO_VALUES) -> None:

@@ -28,7 +28,8 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.authorise import authorise_operator
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
-from keycluster.cluster.authorisation.scopes import check_scope
+from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
+from keycluster.cluster.authorisation.scopes import as_auditor, check_auditable, check_auditor, check_scope
 from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.failures import MACHINE_FAILURES, describe_bug
@@ -48,7 +49,7 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.region.records import is_confirmed
 from keycluster.cluster.state_machine.audit.journal import receipt_of
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED
-from keycluster.cluster.types import SECOND, Instant, LogIndex, RunningTime
+from keycluster.cluster.types import SECOND, AccountId, Instant, LogIndex, RunningTime
 from keycluster.cluster.wire.errors import (
     NOT_READY,
     KeyUnavailableException,
@@ -238,7 +239,7 @@ class Dispatch:
         """
         route = routes.get(operation)
         if route is None:
-            return CallResult(number, operation, caller, None, UnknownOperationException(NOT_OFFERED_TEXT))
+            return self._begin_audit(routes, operation, content, number=number, caller=caller)
         if caller.identity or caller.access_key_id.startswith(TEMPORARY_PREFIX):
             try:
                 self._check_identity(caller)
@@ -273,6 +274,25 @@ class Dispatch:
                 find_resources(self._context.view, route.operation, caller, request, details, error=refusal)
             return CallResult(number, operation, caller, None, refusal, request, details=details)
         return PendingRequest(route, caller, request, number, ask, unseen, details=details)
+
+    def _begin_audit(
+        self, routes: Mapping[str, Route], operation: str, content: Any, *, number: int, caller: Caller
+    ) -> CallResult | PendingRequest:
+        """Begins an operator's read in any account, whose operation the native API names `ACCOUNT/OPERATION`."""
+        account, _, name = operation.partition("/")
+        route = routes.get(name) if routes is self.native_routes and ACCOUNT_PATTERN.fullmatch(account) else None
+        if route is None:
+            return CallResult(number, operation, caller, None, UnknownOperationException(NOT_OFFERED_TEXT))
+        try:
+            credential = self.credential(caller.access_key_id)
+            check_auditor(credential.record if credential is not None else None, name)
+            if self._room.is_tight:
+                self._check_room(route, caller)
+            request, partition = route.decode(content), self._context.region_record.partition
+        except Exception as error:  # noqa: BLE001  # Either becomes a response or stops the node.
+            return CallResult(number, name, caller, None, self.refusal(name, error))
+        reader = as_auditor(caller, AccountId(account), partition)
+        return PendingRequest(route, reader, request, number, details=CallDetails(auditor=caller))
 
     async def perform(self, waiting: PendingRequest, terms: RequestOptions) -> CallResult:
         """Executes a pending request. Returns a response by the deadline, unless cancelled or the node has to stop."""
@@ -426,6 +446,8 @@ class Dispatch:
         seen = self._context.view.applied_index
         try:
             self._current(waiting)
+            if waiting.details.auditor is not None:
+                check_auditable(self._context.view, waiting.caller.account)
             return seen, self._carry_out(waiting), None
         except KmsError as refusal:  # "No such key" also reveals something about the state.
             return seen, None, refusal
@@ -544,7 +566,8 @@ class Dispatch:
 
     def _check_account(self, caller: Caller, route: Route) -> None:
         """Raises AccessDeniedException if a suspension stops the caller. An identity token's role is checked later."""
-        credential = self._context.credential(caller.access_key_id) if caller.access_key_id else None
+        is_tenant = caller.access_key_id and not caller.scope
+        credential = self._context.credential(caller.access_key_id) if is_tenant else None
         if credential is not None:
             self._context.authoriser.check_account(credential.record, route.operation)
 

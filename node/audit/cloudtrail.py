@@ -317,7 +317,10 @@ def _additional(
     material = record.material
     if isinstance(material, bytes):
         material = _material_id(record.resource, material)
-    if material:
+    if isinstance(material, list | tuple):
+        names = "sourceKeyMaterialId", "destinationKeyMaterialId"
+        additional |= {name: one for name, one in zip(names, material, strict=True) if one}
+    elif material:
         additional["keyMaterialId"] = material
     return additional
 

@@ -104,7 +104,8 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     resource: str = ""
     """The ARN of the first key or role that the call was authorised for or denied on."""
     material: Any = ""
-    """The key material that was used: AWS's key material id, or the id of our backing key."""
+    """The key material that was used: AWS's key material id, or the id of our backing key. For ReEncrypt,
+    the source's and the destination's."""
     shown: Any = None
     """The response fields that the record shows."""
     error: str = ""

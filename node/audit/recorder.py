@@ -41,6 +41,7 @@ from keycluster.node.audit.record import (
 from keycluster.node.audit.replication import replication_event
 from keycluster.node.audit.spool import Judged, Spool
 from keycluster.node.audit.truncation import WHOLE_BYTES_MAX, truncate
+from keycluster.node.audit.write_log import log_write
 
 OPERATION_CHARS_MAX: Final = 64
 """Maximum recorded length of an unknown operation's name. All real names are shorter."""
@@ -67,6 +68,8 @@ def _key_and_material(operation: str, response: Any) -> tuple[str, Any]:
         return "", None
     if operation == "Encrypt" and response.encryption_algorithm == SYMMETRIC_DEFAULT:
         return response.key_id, response.ciphertext_blob[BACKING_KEY]
+    if operation == "ReEncrypt":
+        return response.key_id, (response.source_key_material_id, response.destination_key_material_id)
     if operation in RESPONSE_FIELDS["key_id"]:
         material = response.key_material_id if operation in RESPONSE_FIELDS["key_material_id"] else None
         return response.key_id or "", material
@@ -103,8 +106,11 @@ class AuditRecorder:
         The response must not be sent until `kept` returns. `request_id` is the id that the caller sees; if it is empty,
         the request's own id is used.
         """
-        account, response, error, operation = caller.account, answer.response, answer.error, answer.operation
         details = answer.details or _NO_DETAILS
+        if details.auditor is not None:
+            self._note_audit(answer, details.auditor, caller.account, origin)
+            return b""
+        account, response, error, operation = caller.account, answer.response, answer.error, answer.operation
         number = self._numbers.get(account, 0) + 1
         get, request = PARAMETERS.get(operation), answer.request
         key, material = _key_and_material(operation, response)
@@ -130,6 +136,8 @@ class AuditRecorder:
             receipt = details.receipt
             resources = _with(key, dict.fromkeys(receipt.resources, BOTH) if receipt else {}, resources)
             self._put_all(record, resources, receipt.trails if receipt and not record.repeat_of else ())
+            if receipt and record.event:
+                log_write(record, resources, receipt.trails)
         # The hot path: one key, owned by the caller.
         elif len(resources) == 1 and key in resources and f":{account}:" in key:
             self._put(record, account)
@@ -145,6 +153,24 @@ class AuditRecorder:
             elif caller.access_key_id and caller.identity.startswith(_ROLE):
                 self._uses[caller.identity] = (record.time, operation, request_id, account, number)
         return record.event
+
+    def _note_audit(self, answer: CallResult, auditor: Caller, account: str, origin: RequestOrigin) -> None:
+        """Records an operator's read in their own trail, with a copy for the account that was read."""
+        details = answer.details or _NO_DETAILS
+        record = self._new(
+            auditor.account,
+            answer.operation,
+            access_key_id=auditor.access_key_id,
+            origin=origin,
+            parameters=PARAMETERS[answer.operation](answer.request),
+            shown={"AuditedAccount": account},
+        )
+        if answer.error is not None:
+            record = _failed(record, answer.error, details)
+        # A failed read has shown nothing, and its account may not exist.
+        is_copied = answer.error is None and account != auditor.account
+        resources = {arn: audience for arn, audience in details.resources.items() if account_of(arn) == account}
+        self._put_all(record, resources if answer.error is None else {}, (account,) if is_copied else ())
 
     def note_denied_token(self, answer: CallResult, origin: RequestOrigin) -> bool:
         """Records, for a role's owner, that the holder of a valid identity token was denied. Returns whether it did.
@@ -206,8 +232,9 @@ class AuditRecorder:
             era=change.era,
             caller=self._recorded(caller) if caller.identity else None,
         )
-        resources = change.resources or filter(is_resource, (change.key, declared.cost(body).assumed_role))
+        resources = change.resources or tuple(filter(is_resource, (change.key, declared.cost(body).assumed_role)))
         self._put_all(record, dict.fromkeys(resources, BOTH), change.trails)
+        log_write(record, resources, change.trails)
 
     def note_region_event(self, name: str, *, event: bytes, time: int, shown: dict[str, Any]) -> None:
         """Records a region-wide event that has no command. `shown` becomes its `responseElements`."""

@@ -10,7 +10,8 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, Protocol, TextIO
+from functools import partial
+from typing import Any, Final, Protocol, TextIO
 
 import structlog
 import trio
@@ -24,6 +25,7 @@ default of 5 ms is many times longer than the I/O itself."""
 COLLECTS_AFTER: Final = (5_000, 2)
 """Garbage collector thresholds. With Python's default of 700 objects, 64 requests that wait for their audit records
 already trigger a collection, which frees nothing and costs 5% of their time."""
+_JSON: Final = structlog.processors.JSONRenderer()
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +57,7 @@ def set_up_logging(level: str, file: TextIO | None = None, *, json: bool = False
         key_order=["timestamp", "level", "event"], bool_as_flag=False
     )
     if json:
-        renderer = structlog.processors.JSONRenderer()
+        renderer = _JSON
     elif file.isatty():  # structlog's default tracebacks would show the values of local variables.
         renderer = structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback)
     structlog.configure(
@@ -64,7 +66,7 @@ def set_up_logging(level: str, file: TextIO | None = None, *, json: bool = False
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             _plain_values,
             *([] if file.isatty() and not json else [structlog.processors.format_exc_info]),
-            renderer,
+            partial(_render, renderer),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelNamesMapping()[level.upper()]),
         logger_factory=structlog.PrintLoggerFactory(file=file),
@@ -73,6 +75,11 @@ def set_up_logging(level: str, file: TextIO | None = None, *, json: bool = False
     client = logging.getLogger("keycluster.client")
     client.handlers = [_ForwardingHandler()]
     return settings
+
+
+def _render(usual: Processor, logger: WrappedLogger, method: str, event: EventDict) -> Any:
+    """Lines with an audit event's id are for a SIEM, so they are JSON in every format."""
+    return (_JSON if "event_id" in event else usual)(logger, method, event)
 
 
 class _ForwardingHandler(logging.Handler):

@@ -1,6 +1,6 @@
 """A thief with one operator access key draws calls from the catalogue of all operations, against a real node.
 
-The thief has the scope `daily` or `accounts`, or `all` and one of the two officers that the quorum needs. They keep
+The thief has the scope `daily`, `accounts` or `audit`, or `all` and one of the quorum's two officers. They keep
 every credential that they get, and try all of them on a tenant's ciphertext after each step. Meanwhile honest
 operators prepare the objects that the calls name, with approvals that the thief can read. The thief also repeats their
 approved requests, and a node's join with its used token.
@@ -259,7 +259,7 @@ def steal(tmp_path):
     return run
 
 
-@pytest.mark.parametrize("scope", ["daily", "accounts", "all"])
+@pytest.mark.parametrize("scope", ["daily", "accounts", "audit", "all"])
 @pytest.mark.parametrize(
     "seed", [pytest.param(0, marks=pytest.mark.slow), *(pytest.param(n, marks=pytest.mark.nightly) for n in (1, 2))]
 )

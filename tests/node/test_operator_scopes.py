@@ -20,7 +20,7 @@ def test_the_scopes_read_and_backup_allow_no_write_but_recording_a_backup() -> N
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("scope", ["read", "backup", "daily", "accounts"])
+@pytest.mark.parametrize("scope", ["read", "backup", "daily", "accounts", "audit"])
 async def test_a_scoped_key_is_denied_every_other_operation(tmp_path: Path, scope: str) -> None:
     """That includes KMS, IAM and STS operations in its own account. It doesn't count as the last operator key."""
     async with region_in_process(tmp_path) as region:

@@ -139,7 +139,7 @@ DECLARATIONS: Final = (
             "ListAccountDependents",
             "Lists the other accounts, services and regions that depend on an account's keys and roles (paginated).",
             custody=False,
-            scopes=(),
+            scopes=(Scope.AUDIT,),
             shown=(),
             is_daily=False,
         ),

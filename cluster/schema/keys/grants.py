@@ -15,7 +15,7 @@ guide, "Grants in AWS KMS", "Quotas".
 from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import sha256
-from typing import Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -29,6 +29,7 @@ from keycluster.cluster.schema.operation import KeyStates, kms_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, encode_record, load
 from keycluster.cluster.schema.requests import principal_row
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId
+from keycluster.cluster.versions import Since
 from keycluster.cluster.wire.errors import DependencyTimeoutException
 
 GRANTS_MAX: Final = 50_000  # Per key.
@@ -41,6 +42,8 @@ CONTEXT_PAIRS_MAX: Final = 8  # This limit and the next are per constraint.
 CONTEXT_CHARACTERS_MAX: Final = 384
 GRANTS_PAGE_DEFAULT, GRANTS_PAGE_MAX = 50, 100
 GRANT_ID_BYTES: Final = 32
+UNKNOWN_ORIGIN: Final = "?"
+ORIGIN_MAX: Final = 64
 _NAMED_LABEL: Final = b"keycluster/named-grant/1"
 
 OPERATIONS: Final = (
@@ -158,6 +161,9 @@ class GrantRecord(Record, frozen=True):
     name: str = ""
     constraints: GrantConstraints = GrantConstraints()
     retiring: GrantPrincipal | None = None
+    origin: Annotated[tuple[str, ...], Since(7)] = ()
+    """The ids of the access key that made it, of those that its session came from, and the origin of the grant that
+    allowed it. It has `UNKNOWN_ORIGIN` if some are missing. Empty before version 7."""
 
     @property
     def counts(self) -> bool:
@@ -202,7 +208,9 @@ def named_grant_id(grant: GrantRecord) -> bytes:
 
     A repeated CreateGrant therefore finds the same grant, while one with any different field creates a new one.
     """
-    return sha256(_NAMED_LABEL + encode_record(replace(grant, grant_id=b"", created=ClusterTime(0)))).digest()
+    return sha256(
+        _NAMED_LABEL + encode_record(replace(grant, grant_id=b"", created=ClusterTime(0), origin=()))
+    ).digest()
 
 
 def folded(context: Iterable[tuple[str, str]]) -> Folded:

@@ -24,6 +24,11 @@ from keycluster.cluster.versions import Since
 
 DEACTIVATED_NAMED_MAX: Final = 1_000
 """Bounds the audit record of a recovery, because a thief can create any number of access keys."""
+_SCOPE_FEATURES: Final[dict[str, features.Feature]] = {
+    Scope.DAILY: features.CUSTODY,
+    Scope.ACCOUNTS: features.ACCOUNTS,
+    Scope.AUDIT: features.AUDIT_SCOPE,
+}
 
 
 class NewAccessKey(Part, frozen=True):
@@ -73,9 +78,7 @@ class CreateScopedAccessKey(Body, frozen=True, tag=164):
 
     @property
     def values_since(self) -> int:
-        if self.scope == Scope.ACCOUNTS:
-            return features.ACCOUNTS.since
-        return features.CUSTODY.since if self.scope == Scope.DAILY else self.since
+        return _SCOPE_FEATURES.get(self.scope, features.OPERATOR_SCOPES).since
 
 
 def load_operator_keys(state: StateReader) -> list[AccessKeyRecord]:
@@ -114,7 +117,7 @@ DECLARATIONS: Final = (
         CreateScopedAccessKey,
         operator_operation(
             "CreateScopedAccessKey",
-            "Creates an operator's access key with the scope `read`, `backup`, `daily` or `accounts`.",
+            "Creates an operator's access key with the scope `read`, `backup`, `daily`, `accounts` or `audit`.",
             custody=True,
             scopes=(),
             shown=("AccessKeyId", "Account", "Scope"),

@@ -29,6 +29,7 @@ from keycluster.cluster.schema.multi_region.links import (
     load_link,
 )
 from keycluster.cluster.schema.multi_region.replicas import ReadmitReplica
+from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey, CreateScopedAccessKey, RecoverAccessKey
@@ -81,7 +82,7 @@ def _scoped_access_key(body: CreateScopedAccessKey, _: StateReader) -> str:
     text = f"create an operator's access key with the scope {body.scope} in account {body.access_key.account}"
     if body.accounts_max:
         return f"{text}. It can create {body.accounts_max:,} accounts without approval, and each can use public keys"
-    return text
+    return f"{text}. It can read all accounts' trails, policies and grants" if body.scope == Scope.AUDIT else text
 
 
 def _new_account(body: CreateAccount, _: StateReader) -> str:

@@ -21,7 +21,9 @@ from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Principal
+from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX, UNIQUE_ID_PATTERN
 from keycluster.cluster.schema.iam.services import linked_role_arn, name_in
+from keycluster.cluster.schema.iam.sessions import sources_of
 from keycluster.cluster.schema.keys.grant_tokens import RANDOM_BYTES, NamedGrant, make_grant_token
 from keycluster.cluster.schema.keys.grants import (
     CONTEXT_CHARACTERS_MAX,
@@ -31,7 +33,9 @@ from keycluster.cluster.schema.keys.grants import (
     GONE,
     GRANT_ID_BYTES,
     GRANTS_MAX,
+    ORIGIN_MAX,
     RETIRE_GRANT,
+    UNKNOWN_ORIGIN,
     CreateGrant,
     GrantConstraints,
     GranteeRecord,
@@ -93,10 +97,28 @@ def create_grant(transition: Transition, body: CreateGrant) -> operations.Create
     new = _new_grant(transition, key, body)
     known = load_grant(transition.state, key.key_id, new.grant_id)
     if known is None:
-        _add(transition, new)
+        _add(transition, replace(new, origin=_origin(transition, key)))
     _end_dry_run(body)
     token = make_grant_token(NamedGrant(key.account, key.key_id, new.grant_id), body.drawn[:RANDOM_BYTES])
     return operations.CreateGrantResponse(grant_token=token, grant_id=new.grant_id.hex())
+
+
+def _origin(transition: Transition, key: KeyRecord) -> tuple[str, ...]:
+    """Returns `GrantRecord.origin` for the caller's new grant."""
+    if transition.version < features.GRANT_ORIGINS.since or transition.access_key is None:
+        return ()
+    # A session's other sources are roles and issuers.
+    sources = (
+        one for one in sources_of(transition.access_key) if not UNIQUE_ID_PATTERN.fullmatch(one) and "/" not in one
+    )
+    parent = load_grant(transition.state, key.key_id, bytes.fromhex(transition.grant)) if transition.grant else None
+    inherited = () if parent is None else parent.origin or (UNKNOWN_ORIGIN,)
+    origin = tuple(dict.fromkeys((transition.caller.access_key_id, *sources, *inherited)))
+    if len(origin) <= ORIGIN_MAX:
+        return origin
+    # A service may renew its grant through the previous one for years, each time from a new session.
+    long_term_first = sorted(origin, key=lambda one: one.startswith(SESSION_KEY_PREFIX))
+    return tuple(dict.fromkeys((UNKNOWN_ORIGIN, *long_term_first)))[:ORIGIN_MAX]
 
 
 def revoke_grant(transition: Transition, body: RevokeGrant) -> operations.RevokeGrantResponse:

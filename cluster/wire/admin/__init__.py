@@ -14,6 +14,7 @@ from keycluster.cluster.wire.admin.audit import *
 from keycluster.cluster.wire.admin.backups import *
 from keycluster.cluster.wire.admin.clock import *
 from keycluster.cluster.wire.admin.fields import *
+from keycluster.cluster.wire.admin.grant_origins import *
 from keycluster.cluster.wire.admin.issuers import *
 from keycluster.cluster.wire.admin.links import *
 from keycluster.cluster.wire.admin.members import *

@@ -39,7 +39,7 @@ class CreateScopedAccessKeyRequest(Shape, frozen=True, kw_only=True):
 
     account: AccountText
     """The account whose audit trail records the key's calls. The key has no permissions in it."""
-    scope: Annotated[str, OneOf("read", "backup", "daily", "accounts")]
+    scope: Annotated[str, OneOf("read", "backup", "daily", "accounts", "audit")]
     accounts_max: Annotated[int, Range(1, 1_000_000)] | None = None
     """The number of accounts that it may create. Required with the scope `accounts`, and only then."""
     claim: Claim | None = None
@@ -76,7 +76,7 @@ class AccessKeyEntry(Shape, frozen=True, kw_only=True):
     """False once the key was deactivated, after which no node accepts it."""
     created: UnixSeconds
     scope: str | None = None
-    """`read`, `backup`, `daily`, `accounts` or `all` for an operator's key."""
+    """`read`, `backup`, `daily`, `accounts`, `audit` or `all` for an operator's key."""
     accounts_left: int | None = None
     """With the scope `accounts`, the number of further accounts that it may create."""
 

@@ -111,6 +111,11 @@ def _revoke_grant(record: WriteRecord) -> Iterable[Step]:
     return [Step(Revocation.REVOKE_GRANT, key_in(record), text_in(record.parameters, "grantId"))]
 
 
+def _revoke_grants(record: WriteRecord) -> Iterable[Step]:
+    key_id = text_in(record.parameters, "keyId")
+    return [Step(Revocation.REVOKE_GRANT, key_id, grant_id) for grant_id in texts_in(record.response, "grantIds")]
+
+
 def _tag(record: WriteRecord) -> Iterable[Step]:
     tags = record.parameters.get("tags")
     if not isinstance(tags, list) or not tags:
@@ -427,6 +432,7 @@ _STEPS: Final[dict[str, Steps]] = {
     "CreateGrant": _create_grant,
     "RetireGrant": _revoke_grant,
     "RevokeGrant": _revoke_grant,
+    "RevokeGrantsMadeBy": _revoke_grants,
     "iam:CreateUser": _create_identity(Revocation.DELETE_USER, "user"),
     "iam:DeleteUser": _on_identity(Revocation.DELETE_USER, "userName"),
     "iam:CreateRole": _create_identity(Revocation.DELETE_ROLE, "role"),

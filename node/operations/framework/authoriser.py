@@ -42,7 +42,7 @@ from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
 from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX, IdentityKind
 from keycluster.cluster.schema.iam.sessions import is_role_session, session_terms_row
-from keycluster.cluster.schema.operation import Operation, Plane
+from keycluster.cluster.schema.operation import Operation, Plane, Scope
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.store.state import StateView
@@ -147,6 +147,8 @@ class Authoriser:
             context=_noting(self._context(caller, action, request, key), asked),
             grant=lambda: self._granted(caller, action, key, request),
         )
+        if caller.scope:  # Otherwise a key with the scope `all` could repeat the read without showing as an auditor.
+            return
         if self._verdict_bytes >= VERDICT_BYTES_MAX:
             self._kept.clear()
             self._verdict_bytes, kept = 0, None
@@ -200,7 +202,7 @@ class Authoriser:
     def check_account(self, access_key: AccessKeyRecord, operation: Operation) -> None:
         """Raises AccessDeniedException if a suspension stops the access key from calling the operation."""
         # Any client lists the nodes when it connects, an operator's too.
-        is_operators = access_key.operator and (operation.plane is Plane.OPERATOR or bool(operation.scopes))
+        is_operators = access_key.operator and (operation.plane is Plane.OPERATOR or Scope.DAILY in operation.scopes)
         check_active(self._node.view, access_key, is_operators=is_operators)
         if not is_operators:
             if len(self.active) >= ACTIVE_MAX:
@@ -331,6 +333,8 @@ class Authoriser:
 
     def subject(self, caller: Caller) -> Subject:
         """Returns the caller with its compiled policies and the guardrail. Raises NotCompiledYet."""
+        if caller.scope == Scope.AUDIT:
+            return Subject(self._principal(caller, None), SERVING, is_auditor=True)
         return self._own_subject(caller).under(self.guardrail())
 
     def _own_subject(self, caller: Caller) -> Subject:

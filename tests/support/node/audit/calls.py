@@ -108,6 +108,15 @@ def _reset_key_policy(scene: Scene) -> Prepared:
     return Prepared({"KeyId": key}, (key,))
 
 
+def _revoke_grants_made_by(scene: Scene) -> Prepared:
+    key = scene.ask("CreateKey")["KeyMetadata"]
+    grantee = f"arn:aws:iam::{OWNER}:root"
+    grant = scene.ask("CreateGrant", KeyId=key["Arn"], GranteePrincipal=grantee, Operations=["Decrypt"])["GrantId"]
+    return Prepared(
+        {"AccessKeyId": scene.root.access_key_id, "KeyId": key["KeyId"], "GrantIds": [grant]}, (key["Arn"],)
+    )
+
+
 def _on_key(operation: str, scene: Scene) -> Prepared:
     key = fitting_key(scene.ask, operation)
     request = usual_request(scene.ask, operation, key)
@@ -374,6 +383,8 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "GetGuardrail": _fixed(),
     "SetGuardrail": _fixed(Policy=""),
     "ResetKeyPolicy": _reset_key_policy,
+    "ListGrantsMadeBy": _fixed(AccessKeyId="AKIALEAKED0000000000"),
+    "RevokeGrantsMadeBy": _revoke_grants_made_by,
     "SetAccountQuota": _fixed(Account=OWNER, KeysMax=5_000),
     "SetRecoveryKey": _recovery_key,
     "CreateBackup": _with_recovery_key,

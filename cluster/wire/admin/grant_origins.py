@@ -1,0 +1,47 @@
+"""Operators' requests and responses for the grants that came from one access key."""
+
+from typing import Annotated, Final
+
+from keycluster.cluster.wire.admin.fields import AccessKeyIdText
+from keycluster.cluster.wire.constraints import Length, Pattern
+from keycluster.cluster.wire.shape import Shape, UnixSeconds
+
+REVOKED_GRANTS_MAX: Final = 100
+
+
+class ListGrantsMadeByRequest(Shape, frozen=True, kw_only=True):
+    access_key_id: AccessKeyIdText
+    """A long-term or temporary access key. It needn't exist any more."""
+    marker: Annotated[bytes, Length(1, 128)] | None = None
+    """The previous response's `next_marker`."""
+
+
+class FoundGrant(Shape, frozen=True, kw_only=True):
+    key_arn: str
+    grant_id: str
+    created: UnixSeconds
+    grantee_principal: str | None = None
+    """This and `operations` are absent for the scope `daily`, which may not read accounts' grants."""
+    operations: tuple[str, ...] | None = None
+
+
+class ListGrantsMadeByResponse(Shape, frozen=True, kw_only=True):
+    """The result for a part of the region's grants. It may be empty although further pages aren't."""
+
+    grants: tuple[FoundGrant, ...]
+    examined: int
+    unknown: int
+    """The number of examined grants that may have come from the access key, but don't record their whole origin."""
+    next_marker: bytes | None = None
+
+
+class RevokeGrantsMadeByRequest(Shape, frozen=True, kw_only=True):
+    access_key_id: AccessKeyIdText
+    key_id: Annotated[str, Length(1, 64)]
+    """The key's id, in any account."""
+    grant_ids: Annotated[tuple[Annotated[str, Pattern(r"^[0-9a-f]{64}$")], ...], Length(1, REVOKED_GRANTS_MAX)]
+
+
+class RevokeGrantsMadeByResponse(Shape, frozen=True, kw_only=True):
+    grant_ids: tuple[str, ...]
+    """The grants that were revoked. The others were gone, or came from elsewhere."""

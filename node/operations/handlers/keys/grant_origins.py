@@ -1,0 +1,66 @@
+"""Request handlers for the grants that came from one access key. They scan all grants, a slice at a time."""
+
+from functools import partial
+from typing import Final
+
+import msgspec
+import trio
+
+from keycluster.cluster.authorisation.resolve import key_arn
+from keycluster.cluster.authorisation.sharing import owns_key
+from keycluster.cluster.schema.keys.grant_origins import RevokeGrantsMadeBy
+from keycluster.cluster.schema.keys.grants import UNKNOWN_ORIGIN, GrantRecord, operation_names
+from keycluster.cluster.schema.operation import Scope
+from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire import admin
+from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+
+PAGE_SLICES: Final = 32
+PAGE_GRANTS: Final = 500
+"""A page ends after the slice that reaches this many grants, so that it fits into a frame."""
+
+
+async def list_grants_made_by(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    after, examined, unknown, found = call.request.marker, 0, 0, list[admin.FoundGrant]()
+    for _ in range(PAGE_SLICES):
+        grants, after = await node.read(partial(_slice, after))
+        examined += len(grants)
+        for grant in grants:
+            if call.request.access_key_id in grant.origin:
+                found.append(_entry(node, grant, is_detailed=call.caller.scope != Scope.DAILY))
+            else:
+                unknown += not grant.origin or UNKNOWN_ORIGIN in grant.origin
+        if after is None or len(found) >= PAGE_GRANTS:
+            break
+        await trio.lowlevel.checkpoint()
+    return admin.ListGrantsMadeByResponse(grants=tuple(found), examined=examined, unknown=unknown, next_marker=after)
+
+
+def _slice(after: bytes | None, view: StateReader) -> tuple[list[GrantRecord], bytes | None]:
+    """Returns the next grants of keys that still exist, and the position after them."""
+    rows = view.scan(Table.GRANTS, after=after, limit=SCAN_ROWS)
+    grants = [decode_record(stored, GrantRecord) for _, stored in rows]
+    live = {key for key in {(grant.account, grant.key_id) for grant in grants} if owns_key(view, *key)}
+    return [one for one in grants if (one.account, one.key_id) in live], rows[-1][0] if len(rows) == SCAN_ROWS else None
+
+
+def _entry(node: OperatorContext, grant: GrantRecord, *, is_detailed: bool) -> admin.FoundGrant:
+    return admin.FoundGrant(
+        key_arn=key_arn(node.context.region_record, grant.account, grant.key_id),
+        grant_id=grant.grant_id.hex(),
+        created=grant.created / SECOND,
+        grantee_principal=grant.grantee.name if is_detailed else None,
+        operations=operation_names(grant.operations) if is_detailed else None,
+    )
+
+
+async def revoke_grants_made_by(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    body = RevokeGrantsMadeBy(call.request.access_key_id, call.request.key_id, call.request.grant_ids)
+    return msgspec.msgpack.decode(await node.propose(call, body), type=admin.RevokeGrantsMadeByResponse)
+
+
+OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
+    "ListGrantsMadeBy": list_grants_made_by,
+    "RevokeGrantsMadeBy": revoke_grants_made_by,
+}

@@ -1,0 +1,120 @@
+"""The scope `audit` reads every account, and each account's trail shows that. Writes also leave a line in the log."""
+
+import json
+
+import pytest
+import structlog
+
+from keycluster.cluster.authorisation.scopes import AUDITED_READS
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.node.audit.write_log import WRITE_EVENT
+from tests.support.node.audit.audited_node import GUEST, OWNER, THIRD, audited_node
+from tests.support.node.audit.calls import CALLS, Scene
+from tests.support.policy_region import allow, policy
+
+pytestmark = pytest.mark.slow
+DENIED = "AccessDeniedException"
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with audited_node(tmp_path_factory.mktemp("auditor")) as running:
+        yield running
+
+
+def scoped(node, scope, account=THIRD):
+    most = {"AccountsMax": 1} if scope == "accounts" else {}
+    return node.caller(
+        node.ask(node.operator, "CreateScopedAccessKey", Account=account, Scope=scope, **most)["AccessKeyId"]
+    )
+
+
+def test_every_audited_operation_only_reads():
+    verbs = ("Describe", "Get", "List", "Search", "Simulate", "Preview", "Check", "Lookup", "VerifyTrail")
+    assert all(OPERATIONS[name].title.startswith(verbs) for name in AUDITED_READS)
+    assert not {"GetPublicKey", "GetParametersForImport", "sts:GetSessionToken"} & AUDITED_READS
+
+
+def test_the_audit_key_is_denied_all_but_reads_and_the_others_its_reads(node):
+    auditor = scoped(node, "audit")
+    others = [node.root(GUEST), *(scoped(node, scope) for scope in ("read", "backup", "daily", "accounts"))]
+    for name in OPERATIONS:
+        if name not in AUDITED_READS:
+            assert node.call(auditor, f"{OWNER}/{name}").code == DENIED, name
+            assert node.call(node.operator, f"{OWNER}/{name}").code == DENIED, name
+            continue
+        request = CALLS[name](Scene(node)).request
+        assert [node.call(other, f"{OWNER}/{name}", **request).code for other in others] == [DENIED] * 5, name
+        own, audited = node.call(node.root(OWNER), name, **request), node.call(auditor, f"{OWNER}/{name}", **request)
+        assert audited.code == own.code, name
+        if not audited.code:
+            assert audited.records.keys() == {OWNER, THIRD}, name
+            copy = audited.records[OWNER]
+            assert (copy["eventName"], copy["userIdentity"]["accountId"]) == (OPERATIONS[name].title, THIRD)
+
+
+def test_no_policy_guardrail_or_suspension_hides_a_key(node):
+    account = node.ask(node.operator, "CreateAccount", Name="hidden")
+    root, auditor, prefix = node.caller(account["AccessKeyId"]), scoped(node, "audit"), account["Account"]
+    locked = policy(allow("kms:Encrypt", prefix))
+    key = node.ask(root, "CreateKey", Policy=locked, BypassPolicyLockoutSafetyCheck=True)["KeyMetadata"]["Arn"]
+    node.ask(node.operator, "SuspendAccount", Account=prefix)
+    node.ask(node.operator, "SetGuardrail", Policy=policy(allow("*") | {"Effect": "Deny"}))
+    try:
+        for caller in (auditor, node.operator):
+            assert node.ask(caller, f"{prefix}/GetKeyPolicy", KeyId=key)["Policy"] == locked
+            assert len(node.ask(caller, f"{prefix}/SearchKeys", KeyState="Enabled")["Keys"]) == 1
+    finally:
+        node.ask(node.operator, "SetGuardrail", Policy="")
+    assert node.call(auditor, "999999999999/ListKeys").code == "NotFoundException"
+
+
+def test_an_operators_audit_leaves_no_permission_behind(node):
+    key = node.ask(node.root(GUEST), "CreateKey", Policy=policy(allow("kms:*", GUEST), allow("kms:Sign", OWNER)))
+    node.ask(node.operator, f"{GUEST}/DescribeKey", KeyId=key["KeyMetadata"]["Arn"])
+    assert node.call(node.operator, "DescribeKey", KeyId=key["KeyMetadata"]["Arn"]).code == DENIED
+
+
+def test_a_leaked_keys_grants_are_found_and_revoked_with_those_made_through_them(node):
+    scene, daily = Scene(node), scoped(node, "daily")
+    user = scene.user()
+    scene.ask("iam:PutUserPolicy", **user, PolicyName="p", PolicyDocument=policy(allow("sts:AssumeRole")))
+    leaked = scene.ask("iam:CreateAccessKey", **user)["AccessKey"]["AccessKeyId"]
+    role, arn = scene.role()
+    scene.ask("iam:PutRolePolicy", **role, PolicyName="p", PolicyDocument=policy(allow("kms:*")))
+    session = node.ask(node.caller(leaked), "sts:AssumeRole", RoleArn=arn, RoleSessionName="thief")["Credentials"]
+    key = scene.ask("CreateKey")["KeyMetadata"]
+
+    def grant(caller, grantee):
+        fields = {"GranteePrincipal": f"arn:aws:iam::{grantee}:root", "Operations": ["Decrypt", "CreateGrant"]}
+        return node.ask(caller, "CreateGrant", KeyId=key["Arn"], **fields)["GrantId"]
+
+    parent = grant(node.caller(session["AccessKeyId"]), GUEST)
+    derived, honest = grant(node.root(GUEST), THIRD), grant(scene.root, OWNER)
+    scene.ask("RevokeGrant", KeyId=key["Arn"], GrantId=parent)
+    for source in (leaked, session["AccessKeyId"]):
+        found = node.ask(daily, "ListGrantsMadeBy", AccessKeyId=source)
+        assert ([one["GrantId"] for one in found["Grants"]], found["Unknown"]) == ([derived], 0)
+        assert "GranteePrincipal" not in found["Grants"][0]
+    revoked = node.call(daily, "RevokeGrantsMadeBy", AccessKeyId=leaked, KeyId=key["KeyId"], GrantIds=[derived, honest])
+    assert revoked.records[OWNER]["responseElements"] == {"grantIds": [derived]}
+    assert [one["GrantId"] for one in scene.ask("ListGrants", KeyId=key["Arn"])["Grants"]] == [honest]
+
+
+def test_a_re_encrypt_record_names_both_materials(node):
+    call = node.call(node.root(OWNER), "ReEncrypt", **CALLS["ReEncrypt"](Scene(node)).request)
+    shown = call.records[OWNER]["additionalEventData"]
+    assert shown["sourceKeyMaterialId"] == call.response["SourceKeyMaterialId"]
+    assert shown["destinationKeyMaterialId"] == call.response["DestinationKeyMaterialId"]
+
+
+def test_a_write_is_logged_with_its_event_id_and_without_its_parameters(node):
+    key = node.key()
+    with structlog.testing.capture_logs() as lines:
+        call = node.call(node.root(OWNER), "UpdateKeyDescription", KeyId=key, Description="confidential")
+        node.key()
+    line, from_journal = (one for one in lines if one["event"] == WRITE_EVENT)
+    assert line == from_journal
+    assert (line["account"], line["caller"], line["resource"]) == (OWNER, f"arn:aws:iam::{OWNER}:root", key)
+    assert line["event_id"] == call.records[OWNER]["eventID"]
+    assert "confidential" not in json.dumps(line)
