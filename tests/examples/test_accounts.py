@@ -100,6 +100,9 @@ def test_a_script_opens_a_thousand_accounts_with_one_approval_and_is_repeatable(
         dev_region(tmp_path / "region", "--nodes", "1") as region,
         SyncKeyClient.from_endpoints(region.endpoints_file) as operator,
     ):
+        # A new region counts usage only after a moment, which would look like a change between the runs.
+        operator.iam.create_user(user_name="counted")
+        wait_for(lambda: operator.describe_account(account="123456789012").bytes_used)
         officers = [QuorumOfficer(name=one.name, public_key=one.public_key) for one in quorum_of().officers]
         approved(operator, lambda: operator.set_quorum(threshold=2, officers=officers))
         key = approved(

@@ -27,6 +27,7 @@ OUTPUTS = {
     ),
     "region init --shares-to": ("region init --config new.toml --endpoints new.json --shares-to {}", FileKind.EMPTY),
     "recovery-key create --shares-to": ("recovery-key create --replace --shares-to {}", FileKind.EMPTY),
+    "account create --save": ("account create acme --save {}", FileKind.EMPTY),
     "access-key create --save": ("access-key create --account 123456789012 --save {}", FileKind.EMPTY),
     "access-key create --save-env": ("access-key create --account 123456789012 --save-env {}", FileKind.EMPTY),
     "access-key recover --save": ("access-key recover --config old.toml --save {}", FileKind.EMPTY),
@@ -71,6 +72,7 @@ TEXTS = {
     "data verify --signature": ("data verify --key alias/p256 --in notes.txt --signature {}", "notes.sig"),
     "data mac --check": ("data mac --key alias/hmac --in notes.txt --check {}", "notes.mac"),
     "iam role create --trust-policy": ("iam role create {0} --trust-policy {0}", "trust.json"),
+    "account create --trust-policy": ("account create {0} --trust-policy {0}", "trust.json"),
     "iam role trust --trust-policy": ("iam role trust deploy --trust-policy {}", "trust.json"),
     "iam policy put --document": ("iam policy put p --user alice --document {}", "identity.json"),
     "iam managed-policy create --document": ("iam managed-policy create {0} --document {0}", "identity.json"),
@@ -120,6 +122,7 @@ OTHERS = {
     "a directory of PEM files that OpenSSL reads (tests/node/hsm/kmip/test_key_commands.py)": {
         "hsm kmip-key create --client", "hsm kmip-key pin --client", "hsm kmip-key list --client",
     },
+    "read like `key put-policy FILE` (tests/region/test_cli_accounts.py)": {"account guardrail set FILE"},
     "paths that are only printed": {"config haproxy --ca-path", "config prometheus --ca-path"},
     "files of setup (tests/region/test_setup_guards.py, test_root_trust.py)": {
         "setup --ca-file", "setup --certificate", "setup --custodian", "setup --data",
