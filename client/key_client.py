@@ -64,6 +64,14 @@ class RegionOperations(Operations):
 
         return IamOperations(self)
 
+    def at(self, node: str) -> "RegionOperations":
+        """Returns the same operations, sent only to this node and without failover.
+
+        The result is valid while the client is open. Raises ValueError if the region has no such node.
+        """
+        self._region.check_name(NodeId(node))
+        return RegionOperations(self._region, timeout=self._timeout, only_at=NodeId(node))
+
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         seconds = self._timeout if timeout is None else _finite(timeout)
         if operation.id_field and needs_lookup(operation, request):
@@ -77,11 +85,15 @@ class RegionOperations(Operations):
 
 
 class _AccountReads(RegionOperations):
-    def __init__(self, region: Region, *, timeout: float, account: str) -> None:
+    def __init__(self, region: Region, *, timeout: float, account: str, only_at: NodeId | None = None) -> None:
         if not (len(account) == ACCOUNT_DIGITS and account.isascii() and account.isdigit()):
             raise ValueError(f"an account's id has {ACCOUNT_DIGITS} digits: {account!r}")
-        super().__init__(region, timeout=timeout)
+        super().__init__(region, timeout=timeout, only_at=only_at)
         self._account = account
+
+    def at(self, node: str) -> RegionOperations:
+        self._region.check_name(NodeId(node))
+        return _AccountReads(self._region, timeout=self._timeout, account=self._account, only_at=NodeId(node))
 
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         if "/" not in operation.name:  # After an alias's lookup, the call comes here again.
@@ -274,14 +286,6 @@ class KeyClient(RegionOperations):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.aclose()
-
-    def at(self, node: str) -> RegionOperations:
-        """Returns the same operations, sent only to this node and without failover.
-
-        The result is valid while the client is open. Raises ValueError if the region has no such node.
-        """
-        self._region.check_name(NodeId(node))
-        return RegionOperations(self._region, timeout=self._timeout, only_at=NodeId(node))
 
     def for_account(self, account: str) -> RegionOperations:
         """Returns the same operations, which read the account with this id, whatever its policies say.

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
 
-from keycluster.client.key_client import KeyClient
+from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.key_formats import CURVES, pkcs8
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT, Family, KeySpec
 from keycluster.cluster.wire.errors import AccessDeniedException
@@ -41,7 +41,7 @@ class BadMaterial(Exception):
         self.hint = hint
 
 
-async def earliest_expiry(client: KeyClient, key: KeyMetadata) -> float | None:
+async def earliest_expiry(client: RegionOperations, key: KeyMetadata) -> float | None:
     """Returns when the first of the key's imported materials expires, or None if none does.
 
     Importing a material again replaces its expiry, and only the region can tell which of them a file has.
@@ -57,7 +57,7 @@ async def earliest_expiry(client: KeyClient, key: KeyMetadata) -> float | None:
 
 
 async def import_material(
-    client: KeyClient,
+    client: RegionOperations,
     key_id: str,
     material: bytes,
     *,

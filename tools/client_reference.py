@@ -73,7 +73,7 @@ def write_client_reference(sources: Mapping[str, str]) -> str:
     """Returns the page. `sources` maps paths in the repository to their text."""
     parts = [_HEAD]
     for module, name in (("key_client", "KeyClient"), ("sync_client", "SyncKeyClient")):
-        parts += _client(find_class(sources[f"client/{module}.py"], name))
+        parts += _client(find_class(sources[f"client/{module}.py"], name), sources[f"client/{module}.py"])
     for title, module, name, introduction in _SERVICES:
         parts += [f"## {title}\n", introduction]
         types = ast.parse(sources[f"cluster/wire/{module}.py"]).body
@@ -123,9 +123,10 @@ def _is_named(node: ast.stmt, name: str) -> bool:
     return isinstance(node, Function) and node.name == name
 
 
-def _client(client: ast.ClassDef) -> Iterator[str]:
+def _client(client: ast.ClassDef, source: str) -> Iterator[str]:
     yield f"## {client.name}\n\n{ast.get_docstring(client)}\n"
-    for method in client.body:
+    base = find_class(source, ast.unparse(client.bases[0])).body
+    for method in (*client.body, *(one for one in base if isinstance(one, Function) and one.name == "at")):
         if isinstance(method, Function) and method.name == "__init__":
             yield from _function(method, f"{client.name}()")
         elif isinstance(method, Function) and not method.name.startswith("_"):

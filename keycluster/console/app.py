@@ -2,17 +2,19 @@
 
 import importlib
 import pkgutil
+import re
 import traceback
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
+from urllib.parse import urlsplit
 
 import structlog
 import trio
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response
-from starlette.routing import Route
+from starlette.routing import Route, compile_path
 from starlette.types import ASGIApp
 
 from keycluster.client.errors import AccessDeniedException, KeyclusterError
@@ -22,7 +24,7 @@ from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput, parse_fields, read_form
 from keycluster.console.login import Login
 from keycluster.console.page import ANY_SCOPE, Handler, Page, PageRoute, Section
-from keycluster.console.regions import ROUTE_PREFIX, without_region
+from keycluster.console.regions import ROUTE_PREFIX, split_place, without_region
 from keycluster.console.review_jobs import ReviewJobs
 from keycluster.console.security import SecurityMiddleware, tokens_match
 from keycluster.console.sessions import Session, Sessions
@@ -72,7 +74,13 @@ def build_app(settings: Settings, sessions: Sessions, login: Login, reviews: Rev
     ]
     app = Starlette(routes=routes)
     app.state.reviews = reviews
+    app.state.is_change = partial(_is_change, [(compile_path(each.path)[0], each) for each in page_routes])
     return DiscardUnreadBody(SecurityMiddleware(app, settings))
+
+
+def _is_change(routes: Sequence[tuple[re.Pattern[str], PageRoute]], target: str) -> bool:
+    path = urlsplit(target).path
+    return next((route.is_change for pattern, route in routes if pattern.match(path)), False)
 
 
 async def _static(request: Request) -> Response:
@@ -106,18 +114,20 @@ class Dispatcher:
     async def dispatch(self, route: PageRoute, request: Request) -> Response:
         handler = route.handler
         token = request.cookies.get(self._settings.cookie_name("session"), "")
-        region = request.path_params.get("region")
+        region, audited = split_place(request.path_params.get("region"))
         if region is not None and region not in self._regions:
-            handler, region = _no_such_page, None
+            handler, region, audited = _no_such_page, None, ""
         if (session := await self._session(request, token, region)) is None:
             return _to_login(
                 request, region, has_ended=bool(token) and not self._sessions.find(token, is_activity=False)
             )
-        navigation = [section for section in self._navigation if section.is_for(session.caller)]
-        page = Page(request, session, self._settings, navigation)
-        if not route.is_for(session.caller):
-            denial = AccessDeniedException(f"An access key with the scope {session.caller.scope} can't use this page.")
-            return _error_page(page, failure_of(denial))
+        if audited and not session.caller.may_audit:
+            handler, audited = _no_such_page, ""
+        page = Page(request, session, self._settings, (), audited=audited)
+        page.navigation = [section for section in self._navigation if section.is_for(page.caller)]
+        if not route.is_for(page.caller):
+            who = "An auditor" if audited else f"An access key with the scope {session.caller.scope}"
+            return _error_page(page, failure_of(AccessDeniedException(f"{who} can't use this page.")))
         failure = TOO_SLOW
         try:
             with trio.move_on_after(REQUEST_S_MAX):
@@ -159,6 +169,8 @@ def _to_login(request: Request, region: str | None, *, has_ended: bool) -> Respo
     if "x-fragment" in request.headers:
         return Response(status_code=401)
     target = b"?".join(filter(None, [request.scope["raw_path"], request.scope["query_string"]])).decode("latin-1")
-    target = without_region(target)
+    _, audited = split_place(request.path_params.get("region"))
+    # Without its place, an audited account's path would open the operator's own account.
+    target = url("/accounts/id", audited) if audited else without_region(target)
     wanted = target if request.method == "GET" and target != "/" else None
     return RedirectResponse(url("/login", next=wanted, region=region, ended="1" if has_ended else None), 303)

@@ -89,10 +89,8 @@ def change(
     """
 
     def register(plan: Plan) -> Plan:
-        section.routes.append(PageRoute("GET", path, wraps(plan)(partial(_show, plan, form)), scopes=scopes))
-        section.routes.append(
-            PageRoute("POST", path, wraps(plan)(partial(_submit, plan)), is_change=True, scopes=scopes)
-        )
+        for method, handler in (("GET", partial(_show, plan, form)), ("POST", partial(_submit, plan))):
+            section.routes.append(PageRoute(method, path, wraps(plan)(handler), is_change=True, scopes=scopes))
         return plan
 
     return register

@@ -19,7 +19,7 @@ from typing import TypeVar
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
-from keycluster.client.key_client import KeyClient
+from keycluster.client.key_client import RegionOperations
 from keycluster.console.failures import Failure
 from keycluster.console.formatting import url
 from keycluster.console.forms import Fields
@@ -31,7 +31,7 @@ from keycluster.console.templating import templates
 Handler = Callable[["Page"], Awaitable[Response]]
 H = TypeVar("H", bound=Handler)
 
-ANY_SCOPE = ("read", "backup", "daily", "accounts")
+ANY_SCOPE = ("read", "backup", "daily", "accounts", "audit")
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +44,8 @@ class PageRoute:
     """The limited scopes of operators' keys that can use it. They allow no call in an account."""
 
     def is_for(self, caller: Caller) -> bool:
+        if caller.is_auditing:
+            return not self.is_change
         return not caller.scope or caller.scope in self.scopes
 
 
@@ -91,15 +93,22 @@ class Page:
     form: Fields = field(default_factory=Fields)
     failure: Failure | None = None
     """The reason why the submitted form of a change was rejected."""
+    audited: str = ""
+    """The account that an operator reads, if the URL names one."""
 
     @property
-    def client(self) -> KeyClient:
-        """The user's own connection to the region."""
-        return self.session.client
+    def client(self) -> RegionOperations:
+        """The calls of the user's own connection to the region."""
+        return self.session.client.for_account(self.audited) if self.audited else self.session.client
 
     @property
     def caller(self) -> Caller:
-        return self.session.caller
+        return self.session.caller.auditing(self.audited) if self.audited else self.session.caller
+
+    @property
+    def place(self) -> str:
+        """The segment of URLs that names the region, and the audited account."""
+        return f"{self.region}@{self.audited}" if self.audited else self.region
 
     @property
     def region(self) -> str:
@@ -137,7 +146,8 @@ class Page:
         """Renders a template. A `failure` sets the status, and base.html shows it above the content."""
         failure = self.failure or failure
         content = templates().get_template(template).render(page=self, failure=failure, **values)
-        return HTMLResponse(html_in(self.region, content), 200 if failure is None else failure.status)
+        hides = self.request.app.state.is_change if self.audited else None
+        return HTMLResponse(html_in(self.place, content, hides), 200 if failure is None else failure.status)
 
     def redirect(self, location: str) -> Response:
-        return RedirectResponse(path_in(self.region, location), 303)
+        return RedirectResponse(path_in(self.place, location), 303)

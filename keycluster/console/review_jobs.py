@@ -9,7 +9,7 @@ import trio
 from keycluster.client.errors import KeyclusterError
 from keycluster.console.failures import Failure, failure_of
 from keycluster.console.forms import BadInput
-from keycluster.console.sessions import Session
+from keycluster.console.page import Page
 from keycluster.review.findings import AccessReview, Thresholds
 from keycluster.review.report import review_account
 from keycluster.review.snapshot import read_snapshot
@@ -38,7 +38,7 @@ class ReviewJob:
 
 
 class ReviewJobs:
-    """Each session's latest review. Only that session can read it."""
+    """Each session's latest review of an account. Only that session can read it."""
 
     def __init__(self) -> None:
         self._jobs: dict[str, ReviewJob] = {}
@@ -49,18 +49,18 @@ class ReviewJobs:
             task_status.started()
             await trio.sleep_forever()
 
-    def of(self, session: Session) -> ReviewJob | None:
-        return self._jobs.get(session.csrf_token)
+    def of(self, page: Page) -> ReviewJob | None:
+        return self._jobs.get(_name(page))
 
-    def start(self, session: Session) -> None:
+    def start(self, page: Page) -> None:
         """Replaces the session's finished review, or else the oldest finished one that is over a limit.
 
         Raises `BadInput` if too many are running.
         """
-        own, account = self.of(session), session.caller.account
+        own, account = self.of(page), page.caller.account
         if own is not None and own.is_running:
             return
-        self._drop(session.csrf_token)
+        self._drop(_name(page))
         of_account = [name for name, job in self._jobs.items() if job.account == account]
         for names, limit in ((of_account, ACCOUNT_JOBS_MAX), (self._jobs, JOBS_MAX)):
             if len(names) >= limit:
@@ -68,24 +68,28 @@ class ReviewJobs:
                 if finished is None:
                     raise BadInput(f"{limit} reviews are running already. Try again when one has finished.")
                 self._drop(finished)
-        job = self._jobs[session.csrf_token] = ReviewJob(account)
-        self._nursery.start_soon(self._run_and_keep, session, job)
+        job = self._jobs[_name(page)] = ReviewJob(account)
+        self._nursery.start_soon(self._run_and_keep, page, job)
 
     def _drop(self, name: str) -> None:
         if (job := self._jobs.pop(name, None)) is not None:
             job.scope.cancel()
 
-    async def _run_and_keep(self, session: Session, job: ReviewJob) -> None:
+    async def _run_and_keep(self, page: Page, job: ReviewJob) -> None:
         with job.scope:
             with trio.move_on_after(RUN_S_MAX):
-                await _review(session, job)
+                await _review(page, job)
             if job.is_running:
                 job.failure = TOO_SLOW
             await trio.sleep(KEEP_S)
-            self._drop(session.csrf_token)
+            self._drop(_name(page))
 
 
-async def _review(session: Session, job: ReviewJob) -> None:
+def _name(page: Page) -> str:
+    return f"{page.session.csrf_token} {page.audited}"
+
+
+async def _review(page: Page, job: ReviewJob) -> None:
     def note(text: str) -> None:
         job.progress = text
 
@@ -94,7 +98,7 @@ async def _review(session: Session, job: ReviewJob) -> None:
         note(text)
 
     try:
-        snapshot = await read_snapshot(session.client, note)
+        snapshot = await read_snapshot(page.client, note)
         job.result = await trio.to_thread.run_sync(review_account, snapshot, Thresholds(), note_in_thread)
     except KeyclusterError as error:
         job.failure = failure_of(error)

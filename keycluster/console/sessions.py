@@ -46,6 +46,15 @@ class Caller:
     """The limited scope of an operator's key, if it has one."""
     is_operator: bool = False
     """Also true if the region didn't tell. It only selects pages: the region authorises every call."""
+    is_auditing: bool = False
+
+    @property
+    def may_audit(self) -> bool:
+        return self.is_operator and self.scope in ("", "audit")
+
+    def auditing(self, account: str) -> "Caller":
+        """Returns the caller of the pages on which an operator reads an account."""
+        return Caller(f"arn:aws:iam::{account}:root", account, is_auditing=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +108,10 @@ async def _identify(client: KeyClient, credentials: Credentials) -> tuple[Caller
         if error.retryable:
             return Caller(own, account="", is_operator=True), OUTAGE_SESSION_S
         return Caller(own, account="", scope=await _limited_scope(client, own), is_operator=True), math.inf
-    return Caller(identity.arn, identity.account, is_operator=await _is_operator(client, identity.arn)), math.inf
+    is_operator = await _is_operator(client, identity.arn)
+    if is_operator and await _limited_scope(client, credentials.access_key_id) == "audit":
+        return Caller(credentials.access_key_id, account="", scope="audit", is_operator=True), math.inf
+    return Caller(identity.arn, identity.account, is_operator=is_operator), math.inf
 
 
 async def _is_operator(client: KeyClient, arn: str) -> bool:

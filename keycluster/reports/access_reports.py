@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from keycluster.client.key_client import KeyClient
+from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.access import ALLOWED, ASSUME_ROLE, CONDITIONAL, DENIED, ActionAccess, PrincipalAccess
 from keycluster.cluster.wire.arn import account_of
@@ -71,7 +71,7 @@ def direction(change: ActionAccess) -> str:
 
 
 async def key_access(
-    client: KeyClient,
+    client: RegionOperations,
     key_id: str,
     *,
     action_names: Sequence[str] | None = None,
@@ -159,7 +159,7 @@ def _not_covered(types: set[str]) -> str:
     return "; ".join(text for text, applies in ways.items() if applies)
 
 
-async def _related_keys(client: KeyClient, key_arn: str) -> tuple[str, ...]:
+async def _related_keys(client: RegionOperations, key_arn: str) -> tuple[str, ...]:
     """Returns the omission for a multi-Region key, unless it certainly has no related key."""
     where = "any other regions"
     with suppress(AccessDeniedException):
@@ -199,7 +199,7 @@ def _direct_paths(rows: Iterable[PrincipalAccess]) -> list[AccessPath]:
 
 
 async def policy_preview(
-    client: KeyClient, key_id: str, policy: str, *, progress: Progress = lambda _: None
+    client: RegionOperations, key_id: str, policy: str, *, progress: Progress = lambda _: None
 ) -> PolicyPreview:
     """Returns all pages of PreviewKeyPolicy as one, with the principals that can assume an affected role."""
     pages = client.paginate(client.preview_key_policy, key_id=key_id, policy=policy)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Final, TypeVar
 
 from keycluster.client import errors
-from keycluster.client.key_client import KeyClient
+from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire.access import FoundKey
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ def latest(uses: Iterable[LastUse], *, otherwise: str) -> LastUse:
     return next((use for use in found if not use.is_known), newest or LastUse(otherwise))
 
 
-async def of_key(client: KeyClient, key_id: str) -> LastUse:
+async def of_key(client: RegionOperations, key_id: str) -> LastUse:
     if (found := await if_allowed(client.get_key_last_usage(key_id=key_id))) is None:
         return unknown("needs kms:GetKeyLastUsage")
     if (use := found.key_last_usage) and use.timestamp:
@@ -63,7 +63,7 @@ async def of_key(client: KeyClient, key_id: str) -> LastUse:
     return LastUse(f"None since {_utc(found.tracking_start_date)}")
 
 
-async def of_access_key(client: KeyClient, access_key_id: str) -> LastUse:
+async def of_access_key(client: RegionOperations, access_key_id: str) -> LastUse:
     if (found := await if_allowed(client.iam.get_access_key_last_used(access_key_id=access_key_id))) is None:
         return unknown("needs iam:GetAccessKeyLastUsed")
     use = found.access_key_last_used
@@ -72,14 +72,14 @@ async def of_access_key(client: KeyClient, access_key_id: str) -> LastUse:
     return LastUse(f"A call to {use.service_name.upper()}", use.last_used_date)
 
 
-async def of_user(client: KeyClient, name: str) -> LastUse:
+async def of_user(client: RegionOperations, name: str) -> LastUse:
     if (listed := await if_allowed(client.iam.list_access_keys(user_name=name))) is None:
         return unknown("needs iam:ListAccessKeys")
     uses = [await of_access_key(client, key.access_key_id) for key in listed.access_key_metadata]
     return latest(uses, otherwise="None with its current access keys")
 
 
-async def in_trail(client: KeyClient, principal: str) -> LastUse:
+async def in_trail(client: RegionOperations, principal: str) -> LastUse:
     """Finds the latest call of a role or a session, whose uses only the audit trail records."""
     try:
         found = await client.lookup_events(principal=principal, max_results=1, timeout=TRAIL_S_MAX)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
-from keycluster.client.key_client import KeyClient
+from keycluster.client.key_client import RegionOperations
 from keycluster.reports.last_use import if_allowed
 
 _UNIQUE_ID: Final = re.compile(r'"(aida|aroa)[a-z0-9]{12,}')
@@ -22,7 +22,7 @@ class PrimarySettings:
     arn: str | None
 
 
-async def read_primary(client: KeyClient, key: str) -> PrimarySettings:
+async def read_primary(client: RegionOperations, key: str) -> PrimarySettings:
     policy = await if_allowed(client.get_key_policy(key_id=key))
     tags = await if_allowed(client.list_resource_tags(key_id=key))
     described = await if_allowed(client.describe_key(key_id=key))

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from keycluster.client.key_client import KeyClient
+from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire.arn import account_of, resource_of
 from keycluster.cluster.wire.errors import AccessDeniedException, NoSuchEntityException, ValidationException
 from keycluster.reports.live_sessions import WEB_IDENTITY, LiveSessions
@@ -35,7 +35,7 @@ class Selection:
 
 
 async def resolve_principal(
-    client: KeyClient,
+    client: RegionOperations,
     name: str,
     entries: Collection[str],
     sessions: LiveSessions,
@@ -120,7 +120,7 @@ def _token_holders(
     return [*tokens, *providers, *map(sessions.arn_of, started)]
 
 
-async def _users(client: KeyClient, name: str, user_prefix: str) -> tuple[str, list[str]] | None:
+async def _users(client: RegionOperations, name: str, user_prefix: str) -> tuple[str, list[str]] | None:
     """Returns a description and the ARNs of an access key's user, or of a group's members."""
     try:
         if _ACCESS_KEY.fullmatch(name):
@@ -135,7 +135,7 @@ async def _users(client: KeyClient, name: str, user_prefix: str) -> tuple[str, l
     return None
 
 
-async def _with_unique_id(client: KeyClient, unique_id: str) -> list[str]:
+async def _with_unique_id(client: RegionOperations, unique_id: str) -> list[str]:
     """Returns the ARN of the account's user or role that audit records name by this `principalId`, if there is one."""
     if unique_id.startswith("AIDA"):
         users = client.paginate(client.iam.list_users)

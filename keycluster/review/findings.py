@@ -74,6 +74,8 @@ class AccessReview(Shape, frozen=True, kw_only=True):
     principals: tuple[PrincipalKeys, ...]
     left_out: tuple[str, ...]
     not_covered: str
+    trusted_findings: int = 0
+    """The number of findings that are left out because their principal is trusted."""
 
 
 def described(group: KeyGroup) -> str:

@@ -29,6 +29,7 @@ from keycluster.review.key_sets import members
 from keycluster.review.permissions import KeyPermissions, Permissions
 from keycluster.review.principals import Parties
 from keycluster.review.snapshot import Progress, Snapshot
+from keycluster.review.trusted import Trusted
 
 DAY_S: Final = 86_400
 _UNREADABLE: Final = (
@@ -37,8 +38,11 @@ _UNREADABLE: Final = (
 )
 
 
-def review_account(snapshot: Snapshot, thresholds: Thresholds, progress: Progress) -> AccessReview:
+def review_account(
+    snapshot: Snapshot, thresholds: Thresholds, progress: Progress, trust: Sequence[str] = ()
+) -> AccessReview:
     """Blocking: it takes seconds for a large account. An exception from `progress` ends it."""
+    trusted = Trusted(trust)
     parties, findings, trusts = Parties(snapshot), list[Finding](), {}
     on_keys = KeyPermissions(parties)
     for number, key in enumerate(snapshot.keys):
@@ -47,7 +51,7 @@ def review_account(snapshot: Snapshot, thresholds: Thresholds, progress: Progres
     for number, (role, policy, decisions) in enumerate(parties.trusts()):
         progress(f"Analysed {number:,} trust policies")
         trusts[role.arn] = decisions
-        findings += _trust_findings(role, policy, decisions, parties)
+        findings += _trust_findings(role, policy, decisions, parties, trusted)
     direct = {}
     for number, identity in enumerate(parties.by_identity):
         progress(f"Analysed {number:,} of {len(parties.by_identity):,} principals")
@@ -68,7 +72,8 @@ def review_account(snapshot: Snapshot, thresholds: Thresholds, progress: Progres
                 # A public key is one finding, not another for each outsider that some policy names.
                 shared = keys if group.is_indirect else keys & named
                 for place in members(shared) if party.type in OUTSIDE else ():
-                    outside[place].append((party.arn, group))
+                    if not trusted.hides(party.arn):
+                        outside[place].append((party.arn, group))
         count = (direct[identity].keys | indirect.permissions.keys).bit_count()
         if count or party.type not in OUTSIDE:
             keys_of = partial(PrincipalKeys, principal=party.arn, type=party.type, roles=indirect.roles)
@@ -92,6 +97,7 @@ def review_account(snapshot: Snapshot, thresholds: Thresholds, progress: Progres
         principals=tuple(sorted(principals, key=lambda each: (each.type not in OUTSIDE, -each.count, each.principal))),
         left_out=tuple(_left_out(snapshot, thresholds, is_inconsistent=parties.is_inconsistent)),
         not_covered=NOT_COVERED,
+        trusted_findings=trusted.hidden,
     )
 
 
@@ -102,7 +108,7 @@ def _arns(arns: Sequence[str], keys: int) -> tuple[tuple[str, ...], bool]:
 
 
 def _trust_findings(
-    role: IdentityDetails, policy: Policy, decisions: Mapping[str, AccessDecision], parties: Parties
+    role: IdentityDetails, policy: Policy, decisions: Mapping[str, AccessDecision], parties: Parties, trusted: Trusted
 ) -> Iterator[Finding]:
     if problem := trust_problem(policy.document):
         yield Finding(kind="open-trust", subject=role.arn, detail=problem)
@@ -116,8 +122,9 @@ def _trust_findings(
         terms = "".join(f", {'if' if one.effect == 'Allow' else 'unless'} {one.text}" for one in tests)
         is_public = party.type == "anyone" and not decision.is_limited
         is_open = is_public or (party.type == "provider" and _admits_every_token(policy, party.arn))
-        kind = "open-trust" if is_open else "outside-trust"
-        yield Finding(kind=kind, subject=role.arn, detail=f"{who or party.arn} can assume it{terms}.")
+        if is_open or not trusted.hides(party.arn):
+            kind = "open-trust" if is_open else "outside-trust"
+            yield Finding(kind=kind, subject=role.arn, detail=f"{who or party.arn} can assume it{terms}.")
 
 
 def _admits_every_token(policy: Policy, provider: str) -> bool:

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from keycluster.client.key_client import KeyClient
+from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.arn import Arn
 from keycluster.cluster.wire.errors import AccessDeniedException, NoSuchEntityException, NotFoundException
@@ -57,7 +57,7 @@ class Snapshot:
         return Arn.of(self.account.root_arn).partition
 
 
-async def read_snapshot(client: KeyClient, progress: Progress) -> Snapshot:
+async def read_snapshot(client: RegionOperations, progress: Progress) -> Snapshot:
     """Raises the client's errors."""
     identities, policies = list[access.IdentityDetails](), dict[str, str]()
     async for page in client.paginate(client.get_authorization_details):
@@ -86,7 +86,7 @@ async def read_snapshot(client: KeyClient, progress: Progress) -> Snapshot:
     return snapshot
 
 
-async def _access_keys(client: KeyClient, user_arn: str) -> list[ReviewedAccessKey]:
+async def _access_keys(client: RegionOperations, user_arn: str) -> list[ReviewedAccessKey]:
     found = []
     for key in (await client.iam.list_access_keys(user_name=user_arn.rpartition("/")[2])).access_key_metadata:
         use = (await client.iam.get_access_key_last_used(access_key_id=key.access_key_id)).access_key_last_used
@@ -95,7 +95,7 @@ async def _access_keys(client: KeyClient, user_arn: str) -> list[ReviewedAccessK
     return found
 
 
-async def _all_grants(client: KeyClient, key_arn: str) -> tuple[access.GrantSummary, ...]:
+async def _all_grants(client: RegionOperations, key_arn: str) -> tuple[access.GrantSummary, ...]:
     found = set()
     try:
         async for page in client.paginate(client.list_grants, key_id=key_arn, limit=100):

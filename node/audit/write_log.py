@@ -1,4 +1,4 @@
-"""Logs a line for each write, which a log shipper can pass to a SIEM at once (docs/audit/delivery.md).
+"""Logs a line for each write, which a log shipper can pass to a SIEM at once (docs/operate/monitoring.md).
 
 The line has only names and ids. Its event id leads to the audit record, which has the parameters.
 """

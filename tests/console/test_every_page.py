@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from keycluster import KeyClient
+from keycluster import Credentials, KeyClient
 from keycluster.cli.tree import build_parser
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
@@ -100,6 +100,25 @@ def test_reading_pages_and_reviews_changes_nothing(full, monkeypatch):
     list(crawl(full.log_in(full.operator.root), write=False))
     assert {"DescribeKey", "iam:GetUser"} <= called
     assert [name for name in called if OPERATIONS[name].plane is Plane.WRITE] == []
+
+
+def test_an_auditor_reads_every_page_of_an_account_and_is_offered_no_change(full):
+    key = full.operator.client.create_scoped_access_key(account=full.new_account().id, scope="audit")
+    browser = full.log_in(Credentials(key.access_key_id, key.secret_access_key))
+    listed = browser.get("/").follow("Accounts").follow(full.operator.id)
+    place = listed.follow("Read this account").response.url.path.rstrip("/")
+    shown = set()
+    for view in crawl(browser, write=False, place=place):
+        if view.response.url.path.startswith(place) and "html" in view.response.headers["content-type"]:
+            assert view.status not in (403, 500), view
+            assert not [one.text for one in view.dom.all(css_class="alert") if "neutral" in one.attributes["class"]], (
+                view
+            )
+            assert all("--account " in command for command in view.commands), view
+            shown |= {view.path.split("/")[1]} if MARK in view.response.text else set()
+    assert shown >= {"keys", "audit", "key-stores", "identities"}
+    assert browser.post(f"{place}/keys/new").status == 403
+    assert full.log_in(full.new_account().root).get(f"{place}/keys").status == 404
 
 
 def test_hostile_strings_stay_text_on_every_page(full):

@@ -2,21 +2,26 @@
 
 import argparse
 import csv
+import re
 import sys
 import textwrap
-import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from keycluster.cli.common.account_names import ACCOUNT_HELP, account_id_of
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cli.common.step_progress import step_progress
 from keycluster.cluster.wire.arn import resource_of
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.review.findings import AccessReview, PrincipalKeys
+    from keycluster.client.key_client import RegionOperations
+    from keycluster.review.findings import AccessReview, PrincipalKeys, Thresholds
+    from keycluster.review.snapshot import Snapshot
 
 DESCRIPTION: Final = (
     "Lists public, shared, unused and unrotated keys, old and unused access keys, open trust policies, and the keys "
@@ -24,8 +29,6 @@ DESCRIPTION: Final = (
 )
 SHOWN_MAX: Final = 20
 DAYS_MAX: Final = 36_500
-PROGRESS_S: Final = (0.1, 5.0)
-"""The interval between two reports of progress, on a terminal and elsewhere."""
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -36,6 +39,16 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     review.add_argument("--csv", action="store_true", help="print the whole review as CSV")
     review.add_argument(
         "--principal", metavar="TEXT", help="list the keys of this principal, named as for `key access`"
+    )
+    which = review.add_mutually_exclusive_group()
+    which.add_argument("--account", help=f"review another account, with the scope audit: {ACCOUNT_HELP}")
+    which.add_argument("--all-accounts", action="store_true", help="review every account, with the scope audit")
+    review.add_argument(
+        "--trust",
+        action="append",
+        default=[],
+        metavar="PRINCIPAL",
+        help="leave out the findings for this account, user's or role's ARN, issuer or service (repeatable)",
     )
     for name, default, text in (
         ("unused", 90, "report keys and access keys without a use in this time"),
@@ -53,40 +66,89 @@ def _days(text: str) -> int:
     return int(text)
 
 
-def _review(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.reports.csv_cells import csv_cell
+def _review(options: argparse.Namespace, output: Output) -> int | None:
     from keycluster.review.findings import CSV_COLUMNS, Thresholds, csv_rows
     from keycluster.review.report import review_account
     from keycluster.review.snapshot import read_snapshot
 
     if options.csv and output.json:
         raise CommandFailed("give either --csv or --json", status=2)
+    if options.all_accounts and options.principal is not None:
+        raise CommandFailed("--principal needs one account: give --account instead of --all-accounts", status=2)
     thresholds = Thresholds(**{name: getattr(options, name) for name in Thresholds.__struct_fields__})
-    progress = _Progress(is_quiet=output.json)
-    try:
-        review = review_account(
-            with_client(options, lambda client: read_snapshot(client, progress)), thresholds, progress
-        )
-    finally:
-        progress.clear()
+    if options.all_accounts:
+        return _review_all(options, output, thresholds)
+
+    async def read(client: "KeyClient") -> "tuple[Snapshot, list[str]]":
+        trust = await _trusted(client, options.trust)
+        return await read_snapshot(await _reader(client, options.account), progress), trust
+
+    with step_progress(is_quiet=output.json) as progress:
+        snapshot, trust = with_client(options, read)
+        review = review_account(snapshot, thresholds, progress, trust)
     if options.principal is not None:
-        review = with_client(options, partial(_select, review, options.principal))
+        review = with_client(options, partial(_select, review, options))
     if options.csv:
-        writer = csv.writer(sys.stdout, lineterminator="\n")
-        writer.writerow(CSV_COLUMNS)
-        writer.writerows(map(csv_cell, row) for row in csv_rows(review))
+        _write_csv(CSV_COLUMNS, csv_rows(review))
     else:
         lines = () if output.json else _lines(review, with_keys=options.principal is not None)
         output.result(review, lines=list(map(printable, lines)))
+    return None
 
 
-async def _select(review: "AccessReview", name: str, client: "KeyClient") -> "AccessReview":
-    """Keeps the principals that `name` stands for. Raises ValidationException if it names none."""
+def _review_all(options: argparse.Namespace, output: Output, thresholds: "Thresholds") -> int:
+    from keycluster.cli.access import region_review
+    from keycluster.review.report import review_account
+
+    async def review(client: "KeyClient") -> list[region_review.ReviewedAccount]:
+        trust = await _trusted(client, options.trust)
+        analyse = partial(review_account, thresholds=thresholds, progress=lambda _: None, trust=trust)
+        return await region_review.review_all(client, analyse, progress)
+
+    with step_progress(is_quiet=output.json) as progress:
+        reviewed = with_client(options, review)
+    if options.csv:
+        _write_csv(region_review.REGION_CSV_COLUMNS, region_review.region_csv_rows(reviewed))
+    else:
+        lines = () if output.json else region_review.region_lines(reviewed, SHOWN_MAX)
+        output.result({"Accounts": reviewed}, lines=list(map(printable, lines)))
+    return int(any(one.review is None for one in reviewed))
+
+
+def _write_csv(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    from keycluster.reports.csv_cells import csv_cell
+
+    writer = csv.writer(sys.stdout, lineterminator="\n")
+    writer.writerow(columns)
+    writer.writerows(map(csv_cell, row) for row in rows)
+
+
+async def _reader(client: "KeyClient", account: str | None) -> "RegionOperations":
+    return client if account is None else client.for_account(await account_id_of(client, account))
+
+
+async def _trusted(client: "KeyClient", names: Sequence[str]) -> list[str]:
+    """Adds the ids of accounts that are named. A name with a dot may also be an issuer's or a service's."""
+    from keycluster import errors
+
+    found = list(names)
+    for name in names:
+        if re.fullmatch(r"[a-z0-9_-]+", name):
+            found.append(await account_id_of(client, name))
+        elif re.fullmatch(r"[a-z0-9._-]+", name):
+            with suppress(CommandFailed, errors.AccessDeniedException):
+                found.append(await account_id_of(client, name))
+    return found
+
+
+async def _select(review: "AccessReview", options: argparse.Namespace, own: "KeyClient") -> "AccessReview":
+    """Keeps the principals that --principal stands for. Raises ValidationException if it names none."""
     from msgspec.structs import replace
 
     from keycluster.reports.live_sessions import LiveSessions
     from keycluster.reports.principal_names import resolve_principal
 
+    client, name = await _reader(own, options.account), options.principal
     [root] = (each.principal for each in review.principals if each.type == "root")
     entries = [each.principal for each in review.principals]
     selection = await resolve_principal(client, name, entries, await LiveSessions.load(client, root))
@@ -94,27 +156,13 @@ async def _select(review: "AccessReview", name: str, client: "KeyClient") -> "Ac
     return replace(review, principals=principals, left_out=(*review.left_out, *selection.left_out))
 
 
-class _Progress:
-    """Writes to stderr: one line that changes on a terminal, and otherwise a line every few seconds."""
-
-    def __init__(self, *, is_quiet: bool) -> None:
-        self._is_quiet, self._is_terminal, self._last = is_quiet, sys.stderr.isatty(), time.monotonic()
-
-    def __call__(self, text: str) -> None:
-        if not self._is_quiet and time.monotonic() - self._last >= PROGRESS_S[not self._is_terminal]:
-            self._last = time.monotonic()
-            print(text, end="\x1b[K\r" if self._is_terminal else "\n", file=sys.stderr, flush=True)
-
-    def clear(self) -> None:
-        if self._is_terminal and not self._is_quiet:
-            print(end="\x1b[K", file=sys.stderr, flush=True)
-
-
 def _lines(review: "AccessReview", *, with_keys: bool) -> Iterator[str]:
     from keycluster.review.findings import KINDS
 
     yield f"account {review.account} in {review.region}, {when(review.time)}: {review.key_count:,} keys reviewed"
     yield from (f"NOT CHECKED: {text}" for text in review.left_out)
+    if review.trusted_findings:
+        yield f"{review.trusted_findings:,} findings for trusted principals are left out"
     for kind, title in KINDS.items():
         found = [finding for finding in review.findings if finding.kind == kind]
         yield from ("", f"{title}: {len({finding.subject for finding in found}):,}")

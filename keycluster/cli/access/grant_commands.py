@@ -5,16 +5,20 @@ from typing import TYPE_CHECKING, Any, Final
 
 import keycluster
 from keycluster.cli.common.arguments import context_of
-from keycluster.cli.common.connection import region_command
+from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.key_names import KEY_HELP, with_key
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.policy_documents import whole_arn
+from keycluster.cli.common.step_progress import step_progress
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
 
 GRANTS_PER_PAGE: Final = 100
+MADE_BY: Final = (
+    "the grants that this access key or its sessions made in any account, and those made through them (for operators)"
+)
 WHO: Final = "an ARN, or its resource part, such as user/alice, role/backup or service/objects"
 
 
@@ -45,13 +49,15 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         help="require this pair in the encryption context (repeatable)",
     )
     create.add_argument("--exact-context", action="store_true", help="allow no other pairs in the encryption context")
-    listed = region_command(grants, "list", "list a key's grants", _list)
-    listed.add_argument("key", metavar="KEY", help=KEY_HELP)
+    listed = region_command(grants, "list", "list a key's grants, or those that came from an access key", _list)
+    listed.add_argument("key", metavar="KEY", nargs="?", help=KEY_HELP)
+    listed.add_argument("--made-by", metavar="ACCESS_KEY_ID", help=f"instead of a key's, list {MADE_BY}")
     revoke = region_command(
         grants, "revoke", "revoke a grant, with immediate effect on all nodes", _revoke, destructive=True
     )
-    revoke.add_argument("key", metavar="KEY", help=KEY_HELP)
-    revoke.add_argument("grant_id", metavar="ID", help="the grant id")
+    revoke.add_argument("key", metavar="KEY", nargs="?", help=KEY_HELP)
+    revoke.add_argument("grant_id", metavar="ID", nargs="?", help="the grant id")
+    revoke.add_argument("--made-by", metavar="ACCESS_KEY_ID", help=f"instead of one grant, revoke {MADE_BY}")
     retire = region_command(
         grants, "retire", "retire a grant, as its grantee or retiring principal", _retire, destructive=True
     )
@@ -81,7 +87,36 @@ def _create(options: argparse.Namespace, output: Output) -> None:
     output.result(answer, lines=[answer.grant_id])
 
 
-def _list(options: argparse.Namespace, output: Output) -> None:
+def check_target(options: argparse.Namespace) -> None:
+    """Raises CommandFailed unless the command has either --made-by or all of its arguments."""
+    named = [getattr(options, name) for name in ("key", "grant_id") if name in options]
+    if any(named) if options.made_by is not None else None in named:
+        raise CommandFailed(f"give either {'KEY and ID' if len(named) > 1 else 'KEY'}, or --made-by", status=2)
+
+
+def _made_by(options: argparse.Namespace, output: Output, *, revokes: bool) -> int:
+    """The status is 1 if other grants may have come from the access key."""
+    from keycluster.reports.leaked_grants import find_grants, revoke_grants
+
+    act = revoke_grants if revokes else find_grants
+    with step_progress(is_quiet=output.json) as progress:
+        found = with_client(options, lambda client: act(client, options.made_by, progress))
+    rows = [
+        [grant.key_arn, grant.grant_id, grant.grantee_principal or "-", ", ".join(grant.operations or "-")]
+        for grant in found.grants
+    ]
+    output.table(["KEY", "GRANT", "FOR", "OPERATIONS"], rows, value={"Grants": found.grants, "Unknown": found.unknown})
+    if not output.json:
+        done = f"{'revoked' if revokes else 'found'} {found.summary}"
+        print(done, *(f"incomplete: {doubt}" for doubt in found.doubts), sep="\n")
+    return int(found.unknown > 0)
+
+
+def _list(options: argparse.Namespace, output: Output) -> int | None:
+    check_target(options)
+    if options.made_by is not None:
+        return _made_by(options, output, revokes=False)
+
     async def act(client: "KeyClient", key: str) -> list[Any]:
         pages = client.paginate(client.list_grants, key_id=key, limit=GRANTS_PER_PAGE)
         return [grant async for page in pages for grant in page.grants]
@@ -92,6 +127,7 @@ def _list(options: argparse.Namespace, output: Output) -> None:
         for grant in grants
     ]
     output.table(["GRANT", "FOR", "OPERATIONS", "CONTEXT"], rows, value={"Grants": grants})
+    return None
 
 
 def _constraint(constraints: Any) -> str:
@@ -103,9 +139,13 @@ def _constraint(constraints: Any) -> str:
     return f"only {pairs}" if exact is not None else f"with {pairs}" if pairs else "any"
 
 
-def _revoke(options: argparse.Namespace, output: Output) -> None:
+def _revoke(options: argparse.Namespace, output: Output) -> int | None:
+    check_target(options)
+    if options.made_by is not None:
+        return _made_by(options, output, revokes=True)
     with_key(options, lambda client, key: client.revoke_grant(key_id=key, grant_id=options.grant_id))
     output.result({"GrantId": options.grant_id}, lines=[f"grant {options.grant_id} is revoked"])
+    return None
 
 
 def _retire(options: argparse.Namespace, output: Output) -> None:

@@ -9,6 +9,7 @@ from typing import Final
 
 import anyio
 
+from keycluster.cli.access.grant_commands import check_target
 from keycluster.cli.access.iam_holders import holder_of, with_policy
 from keycluster.cli.access.iam_identities import trust_policy_of
 from keycluster.cli.access.iam_policies import document_of
@@ -31,6 +32,7 @@ from keycluster.reports.access_reports import policy_preview, policy_risks
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import PERMANENT, Impact, accounts, identities, keys, reversible
 from keycluster.reports.last_use import if_allowed
+from keycluster.reports.leaked_grants import revocation_impact
 from keycluster.reports.recent_calls import COMMAND_SECONDS
 
 _Options = argparse.Namespace
@@ -58,6 +60,13 @@ def _on_key(describe: Callable[..., Awaitable[Impact]], *names: str) -> _Lookup:
         return await describe(client, key, *(getattr(options, name) for name in names))
 
     return look_up
+
+
+async def _revoke_grants(client: KeyClient, options: _Options) -> Impact:
+    check_target(options)
+    if options.made_by is not None:
+        return await revocation_impact(client, options.made_by)
+    return await _on_key(keys.revoke_grant, "grant_id")(client, options)
 
 
 def _on_store(describe: Callable[[KeyClient, str], Awaitable[Impact]]) -> _Lookup:
@@ -289,7 +298,7 @@ LOOKUPS: Final[dict[str, _Lookup]] = {
     "key untag": _on_key(keys.untag, "tag_keys"),
     "alias update": _move_alias,
     "alias delete": lambda client, options: keys.change_alias(client, options.alias, to=None),
-    "grant revoke": _on_key(keys.revoke_grant, "grant_id"),
+    "grant revoke": _revoke_grants,
     "grant retire": _on_key(keys.revoke_grant, "grant_id"),
     "key-store disconnect": _on_store(keys.disconnect_store),
     "key-store delete": _on_store(keys.delete_store),

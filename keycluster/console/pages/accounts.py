@@ -28,8 +28,8 @@ SHOWN_MAX: Final = 100
 SEARCHED_MAX: Final = 10_000
 LISTED_PER_CALL: Final = 1_000
 SCOPES: Final = {
-    "list": ("read", "daily", "accounts"),
-    "describe": ("read", "daily"),
+    "list": ("read", "daily", "accounts", "audit"),
+    "describe": ("read", "daily", "audit"),
     "create": ("accounts",),
     "name": ("daily",),
     "suspend": ("daily", "accounts"),

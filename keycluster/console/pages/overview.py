@@ -23,13 +23,13 @@ async def overview(page: Page) -> Response:
     health = None
     if page.caller.is_operator:
         with suppress(AccessDeniedException):
-            health = await region_health(page.client)
+            health = await region_health(page.session.client)
     return page.render("overview/index.html", health=health, problems=[] if health is None else problems(health))
 
 
 @SECTION.get("/overview/region", scopes=ANY_SCOPE)
 async def region(page: Page) -> Response:
-    health = await region_health(page.client)
+    health = await region_health(page.session.client)
     return page.render("overview/region.html", health=health, problems=problems(health))
 
 

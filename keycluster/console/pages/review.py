@@ -24,7 +24,7 @@ POLL_S: Final = 1.0
 
 @SECTION.get("/review")
 async def show(page: Page) -> Response:
-    job = _jobs(page).of(page.session)
+    job = _jobs(page).of(page)
     if job is not None and job.is_running and page.is_fragment:
         await trio.sleep(POLL_S)  # The browser requests the next fragment immediately.
     review, values = None if job is None else job.result, dict[str, object]()
@@ -50,14 +50,20 @@ async def show(page: Page) -> Response:
         }
     template = "review/report.html" if page.is_fragment else "review/index.html"
     return page.render(
-        template, failure=None, job=job, review=review, kinds=KINDS, command=cli("account", "review"), **values
+        template,
+        failure=None,
+        job=job,
+        review=review,
+        kinds=KINDS,
+        command=cli("account", "review", account=page.audited or None),
+        **values,
     )
 
 
 @SECTION.get("/review/start")
 async def start(page: Page) -> Response:
     """A GET, because a review only reads."""
-    _jobs(page).start(page.session)
+    _jobs(page).start(page)
     return page.redirect(url("/review"))
 
 
@@ -84,7 +90,7 @@ def _jobs(page: Page) -> ReviewJobs:
 
 
 def _finished(page: Page) -> AccessReview:
-    job = _jobs(page).of(page.session)
+    job = _jobs(page).of(page)
     if job is None or job.result is None:
         raise BadInput("This session has no finished review. Run one on the page Access review.")
     return job.result

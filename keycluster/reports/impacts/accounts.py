@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from keycluster.client import errors
-from keycluster.client.key_client import KeyClient
+from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire.admin import AccountDependent, AccountEntry
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import NO_CHANGE, PERMANENT, Impact, restoring
@@ -29,7 +29,7 @@ def related_keys(related: AccountDependent) -> str:
     return f"{counted(related.count, _RELATED.get(related.via, 'related key'))} in {related.name}"
 
 
-async def dependents_of(client: KeyClient, account: str) -> list[AccountDependent]:
+async def dependents_of(client: RegionOperations, account: str) -> list[AccountDependent]:
     """Adds up all pages."""
     counts: Counter[tuple[str, str]] = Counter()
     async for page in client.paginate(client.list_account_dependents, account=account):
@@ -37,7 +37,9 @@ async def dependents_of(client: KeyClient, account: str) -> list[AccountDependen
     return [AccountDependent(name=name, via=via, count=count) for (name, via), count in sorted(counts.items())]
 
 
-async def close(client: KeyClient, account: str, days: int | None = None, *, lists_dependents: bool = True) -> Impact:
+async def close(
+    client: RegionOperations, account: str, days: int | None = None, *, lists_dependents: bool = True
+) -> Impact:
     """`account` is an id or a name. The risks name everybody outside the account who would lose access."""
     found = await client.describe_account(account=account)
     if found.state is None:
@@ -58,7 +60,7 @@ async def close(client: KeyClient, account: str, days: int | None = None, *, lis
     )
 
 
-async def _loss(client: KeyClient, dependent: AccountDependent) -> str:
+async def _loss(client: RegionOperations, dependent: AccountDependent) -> str:
     name, via = dependent.name, dependent.via
     if via == "service":
         return f"This is the account of the service {name}, which stops working for every account."
@@ -85,7 +87,7 @@ def suspend(accounts: Sequence[AccountEntry]) -> Impact:
     )
 
 
-async def replace_guardrail(client: KeyClient, *, is_removed: bool) -> Impact:
+async def replace_guardrail(client: RegionOperations, *, is_removed: bool) -> Impact:
     previous = (await client.get_guardrail()).policy
     effect = "Its statements stop applying" if is_removed else "The new statements replace all earlier ones"
     impact = Impact(target="the region's guardrail", effect=f"{effect} immediately, in every account.", state=previous)

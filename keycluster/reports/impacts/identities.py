@@ -6,7 +6,7 @@
 from typing import Any
 
 from keycluster.client import errors
-from keycluster.client.key_client import KeyClient
+from keycluster.client.key_client import RegionOperations
 from keycluster.reports import last_use
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import PERMANENT, Impact, restoring, reversible
@@ -15,11 +15,11 @@ from keycluster.reports.last_use import LastUse, if_allowed
 _LOSES_DENY = "A Deny in it stops applying too."
 
 
-async def _read(client: KeyClient, operation: str, kind: str, name: str, **fields: object) -> Any:
+async def _read(client: RegionOperations, operation: str, kind: str, name: str, **fields: object) -> Any:
     return await if_allowed(getattr(client.iam, operation.format(kind))(**{f"{kind}_name": name}, **fields))
 
 
-async def _listed(client: KeyClient, operation: str, field: str, **fields: object) -> list[Any] | None:
+async def _listed(client: RegionOperations, operation: str, field: str, **fields: object) -> list[Any] | None:
     """Returns the entries of all pages of a list operation, or None if the caller may not call it."""
 
     async def entries() -> list[Any]:
@@ -29,13 +29,13 @@ async def _listed(client: KeyClient, operation: str, field: str, **fields: objec
     return await if_allowed(entries())
 
 
-async def _last_use(client: KeyClient, kind: str, name: str) -> LastUse:
+async def _last_use(client: RegionOperations, kind: str, name: str) -> LastUse:
     if kind == "group":
         return last_use.unknown("only its users' access keys record one")
     return await (last_use.of_user(client, name) if kind == "user" else last_use.in_trail(client, f"role/{name}"))
 
 
-async def delete_holder(client: KeyClient, kind: str, name: str, *, with_parts: bool = False) -> Impact:
+async def delete_holder(client: RegionOperations, kind: str, name: str, *, with_parts: bool = False) -> Impact:
     found = await _read(client, "get_{}", kind, name)
     parts = {
         "user": "policies, access keys and group memberships",
@@ -56,7 +56,7 @@ async def delete_holder(client: KeyClient, kind: str, name: str, *, with_parts: 
     )
 
 
-async def leave_group(client: KeyClient, *, user: str, group: str) -> Impact:
+async def leave_group(client: RegionOperations, *, user: str, group: str) -> Impact:
     await _read(client, "get_{}", "group", group, max_items=1)
     groups = await _listed(client, "list_groups_for_user", "groups", user_name=user)
     is_member = None if groups is None else any(each.group_name.lower() == group.lower() for each in groups)
@@ -71,7 +71,7 @@ async def leave_group(client: KeyClient, *, user: str, group: str) -> Impact:
     return reversible(impact, is_change=is_member, needs="iam:ListGroupsForUser")
 
 
-async def delete_inline_policy(client: KeyClient, kind: str, name: str, *, policy: str) -> Impact:
+async def delete_inline_policy(client: RegionOperations, kind: str, name: str, *, policy: str) -> Impact:
     found = await _read(client, "get_{}_policy", kind, name, policy_name=policy)
     previous = found and found.policy_document
     impact = Impact(
@@ -84,7 +84,7 @@ async def delete_inline_policy(client: KeyClient, kind: str, name: str, *, polic
     return restoring(impact, previous, lambda file: command("iam policy put", policy, **{kind: name}, document=file))
 
 
-async def replace_trust_policy(client: KeyClient, role: str) -> Impact:
+async def replace_trust_policy(client: RegionOperations, role: str) -> Impact:
     found = await _read(client, "get_{}", "role", role)
     impact = Impact(
         target=f"role {role}",
@@ -96,7 +96,7 @@ async def replace_trust_policy(client: KeyClient, role: str) -> Impact:
     return restoring(impact, previous, lambda file: command("iam role trust", role, trust_policy=file))
 
 
-async def detach_policy(client: KeyClient, kind: str, name: str, *, arn: str) -> Impact:
+async def detach_policy(client: RegionOperations, kind: str, name: str, *, arn: str) -> Impact:
     found = await if_allowed(client.iam.get_policy(policy_arn=arn))
     attached = await _listed(client, f"list_attached_{kind}_policies", "attached_policies", **{f"{kind}_name": name})
     spelt = (found.policy.arn if found else arn).lower()
@@ -114,7 +114,7 @@ async def detach_policy(client: KeyClient, kind: str, name: str, *, arn: str) ->
     return reversible(impact, is_change=is_change, needs=f"iam:ListAttached{kind.capitalize()}Policies")
 
 
-async def delete_managed_policy(client: KeyClient, arn: str, *, version: str | None) -> Impact:
+async def delete_managed_policy(client: RegionOperations, arn: str, *, version: str | None) -> Impact:
     """Describes deleting a policy, or only one of its versions."""
     found = await if_allowed(client.iam.get_policy(policy_arn=arn))
     shown = version or (found and found.policy.default_version_id)
@@ -129,7 +129,7 @@ async def delete_managed_policy(client: KeyClient, arn: str, *, version: str | N
     )
 
 
-async def replace_managed_policy(client: KeyClient, arn: str) -> Impact:
+async def replace_managed_policy(client: RegionOperations, arn: str) -> Impact:
     """Describes putting another version of a policy into effect."""
     found = await if_allowed(client.iam.get_policy(policy_arn=arn))
     version, count = (found.policy.default_version_id, found.policy.attachment_count) if found else (None, 0)
@@ -142,7 +142,7 @@ async def replace_managed_policy(client: KeyClient, arn: str) -> Impact:
     )
 
 
-async def end_access_key(client: KeyClient, access_key_id: str, *, user: str | None, is_deleted: bool) -> Impact:
+async def end_access_key(client: RegionOperations, access_key_id: str, *, user: str | None, is_deleted: bool) -> Impact:
     listed = await _listed(client, "list_access_keys", "access_key_metadata", user_name=user)
     key = next((each for each in listed or () if each.access_key_id == access_key_id), None)
     if listed is not None and key is None:
@@ -163,7 +163,7 @@ async def end_access_key(client: KeyClient, access_key_id: str, *, user: str | N
     return reversible(impact, is_change=key and key.status == "Active", needs="iam:ListAccessKeys")
 
 
-async def revoke_sessions(client: KeyClient, *, session: str | None, role: str | None) -> Impact:
+async def revoke_sessions(client: RegionOperations, *, session: str | None, role: str | None) -> Impact:
     """Describes revoking one session, or else all sessions of a role."""
     if role:
         await _read(client, "get_{}", "role", role)

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from keycluster.client import errors
-from keycluster.client.key_client import KeyClient
+from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire.access import DENIED
 from keycluster.cluster.wire.operations import GrantListEntry, KeyMetadata
 from keycluster.reports import last_use
@@ -16,7 +16,7 @@ from keycluster.reports.recent_calls import SECONDS_DEFAULT, RecentCalls, calls_
 CALLERS_SHOWN_MAX: Final = 20
 
 
-async def _described(client: KeyClient, key: str) -> KeyMetadata | None:
+async def _described(client: RegionOperations, key: str) -> KeyMetadata | None:
     found = await if_allowed(client.describe_key(key_id=key))
     return found.key_metadata if found else None
 
@@ -32,7 +32,7 @@ def _other_regions(metadata: KeyMetadata | None) -> tuple[str, ...]:
     )
 
 
-async def disable(client: KeyClient, key: str) -> Impact:
+async def disable(client: RegionOperations, key: str) -> Impact:
     metadata = await _described(client, key)
     state = metadata and metadata.key_state
     impact = Impact(
@@ -47,7 +47,7 @@ async def disable(client: KeyClient, key: str) -> Impact:
     return reversible(impact, is_change=state == "Enabled" if metadata else None, needs="kms:DescribeKey")
 
 
-async def schedule_deletion(client: KeyClient, key: str) -> Impact:
+async def schedule_deletion(client: RegionOperations, key: str) -> Impact:
     metadata = await _described(client, key)
     return Impact(
         target=f"key {key}",
@@ -61,7 +61,7 @@ async def schedule_deletion(client: KeyClient, key: str) -> Impact:
     )
 
 
-async def delete_material(client: KeyClient, key: str) -> Impact:
+async def delete_material(client: RegionOperations, key: str) -> Impact:
     return Impact(
         target=f"key {key}",
         effect="The key is unusable without the material, unless that is only pending rotation.",
@@ -71,7 +71,7 @@ async def delete_material(client: KeyClient, key: str) -> Impact:
     )
 
 
-async def disable_rotation(client: KeyClient, key: str) -> Impact:
+async def disable_rotation(client: RegionOperations, key: str) -> Impact:
     status = await if_allowed(client.get_key_rotation_status(key_id=key))
     days = status and status.rotation_period_in_days
     impact = Impact(
@@ -86,7 +86,7 @@ async def disable_rotation(client: KeyClient, key: str) -> Impact:
     return reversible(impact, is_change=is_on, needs="kms:GetKeyRotationStatus")
 
 
-async def replace_policy(client: KeyClient, key: str) -> Impact:
+async def replace_policy(client: RegionOperations, key: str) -> Impact:
     found = await if_allowed(client.get_key_policy(key_id=key))
     impact = Impact(
         target=f"key {key}",
@@ -97,7 +97,7 @@ async def replace_policy(client: KeyClient, key: str) -> Impact:
     return restoring(impact, found.policy if found else None, lambda file: command("key put-policy", key, file))
 
 
-async def untag(client: KeyClient, key: str, names: Sequence[str]) -> Impact:
+async def untag(client: RegionOperations, key: str, names: Sequence[str]) -> Impact:
     listed = await if_allowed(client.list_resource_tags(key_id=key))
     pairs = [f"{tag.tag_key}={tag.tag_value}" for tag in listed.tags if tag.tag_key in names] if listed else []
     return Impact(
@@ -111,7 +111,12 @@ async def untag(client: KeyClient, key: str, names: Sequence[str]) -> Impact:
 
 
 async def change_alias(
-    client: KeyClient, alias: str, *, to: str | None, checks_callers: bool = True, seconds: float = SECONDS_DEFAULT
+    client: RegionOperations,
+    alias: str,
+    *,
+    to: str | None,
+    checks_callers: bool = True,
+    seconds: float = SECONDS_DEFAULT,
 ) -> Impact:
     """Describes moving an alias to another key or, if `to` is None, deleting it. Checking the callers takes seconds."""
     metadata = await _described(client, alias)
@@ -166,7 +171,7 @@ def _denied_callers(calls: RecentCalls, *, old_arn: str | None) -> Iterator[str]
         yield "Further callers would or might be denied. `keycluster key access` lists who can use each key."
 
 
-async def revoke_grant(client: KeyClient, key: str, grant_id: str) -> Impact:
+async def revoke_grant(client: RegionOperations, key: str, grant_id: str) -> Impact:
     listed = await if_allowed(client.list_grants(key_id=key, grant_id=grant_id))
     if listed is not None and not listed.grants:
         raise errors.NotFoundException(f"Grant ID {grant_id} not found")
@@ -204,7 +209,7 @@ def _creation_of(grant: GrantListEntry, key: str) -> str:
     )
 
 
-async def disconnect_store(client: KeyClient, store_id: str) -> Impact:
+async def disconnect_store(client: RegionOperations, store_id: str) -> Impact:
     stores = await if_allowed(client.describe_custom_key_stores(custom_key_store_id=store_id))
     found = await if_allowed(
         client.search_keys(custom_key_store_id=store_id, brief=True, include_last_use=True, limit=1_000)
@@ -232,7 +237,7 @@ async def disconnect_store(client: KeyClient, store_id: str) -> Impact:
     return reversible(impact, is_change=is_change, needs="kms:DescribeCustomKeyStores")
 
 
-async def delete_store(client: KeyClient, store_id: str) -> Impact:
+async def delete_store(client: RegionOperations, store_id: str) -> Impact:
     await if_allowed(client.describe_custom_key_stores(custom_key_store_id=store_id))
     return Impact(
         target=f"key store {store_id}",

@@ -89,9 +89,9 @@ def _encrypt_over_http(site: Site, credentials: Credentials, key: str) -> None:
     kms.encrypt(KeyId=key, Plaintext=b"x", EncryptionContext={HOSTILE: HOSTILE})
 
 
-def crawl(browser: Browser, *, write: bool) -> Iterator[View]:
+def crawl(browser: Browser, *, write: bool, place: str = "") -> Iterator[View]:
     """Yields the pages that links, fragments and search forms lead to. With `write`, then submits each other form."""
-    links, forms, seen, visits = deque(map(httpx.URL, STARTS)), deque(), set(), Counter()
+    links, forms, seen, visits = deque(httpx.URL(place + each) for each in STARTS), deque(), set(), Counter()
     while links or (write and forms):
         if links:
             url = links.popleft()
@@ -110,7 +110,7 @@ def crawl(browser: Browser, *, write: bool) -> Iterator[View]:
         if "html" not in view.response.headers.get("content-type", ""):
             continue
         here = view.response.url
-        for element in view.dom.walk():
+        for element in (each for each in view.dom.walk() if "hidden" not in each.attributes):
             for name in ("data-load", "data-live", *(["href"] if element.tag == "a" else [])):
                 if name in element.attributes and (url := here.join(element.attributes[name])).host == here.host:
                     links.append(url.copy_with(fragment=None))

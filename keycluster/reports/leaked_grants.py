@@ -1,0 +1,74 @@
+"""Finds and revokes, in all accounts, the grants that came from one access key."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import groupby
+
+from keycluster.client.key_client import RegionOperations
+from keycluster.cluster.wire.admin import REVOKED_GRANTS_MAX, FoundGrant
+from keycluster.cluster.wire.arn import account_of
+from keycluster.reports.impacts import PERMANENT, Impact
+
+Progress = Callable[[str], None]
+
+
+@dataclass(slots=True)
+class LeakedGrants:
+    grants: list[FoundGrant] = field(default_factory=list)
+    unknown: int = 0
+    """The grants that may have come from the access key too."""
+
+    @property
+    def summary(self) -> str:
+        accounts = {account_of(grant.key_arn) for grant in self.grants}
+        return f"{len(self.grants):,} grants in {len(accounts):,} accounts"
+
+    @property
+    def doubts(self) -> tuple[str, ...]:
+        text = (
+            f"{self.unknown:,} other grants have an unknown origin, because they, or the grants that allowed them, are "
+            "from before region version 7. `keycluster audit query --all-accounts --operation CreateGrant` finds those "
+            "that the trail has."
+        )
+        return (text,) if self.unknown else ()
+
+
+async def find_grants(
+    client: RegionOperations, access_key_id: str, progress: Progress = lambda _: None
+) -> LeakedGrants:
+    found, examined = LeakedGrants(), 0
+    async for page in client.paginate(client.list_grants_made_by, access_key_id=access_key_id):
+        found.grants += page.grants
+        found.unknown += page.unknown
+        examined += page.examined
+        progress(f"Examined {examined:,} grants")
+    return found
+
+
+async def revoke_grants(client: RegionOperations, access_key_id: str, progress: Progress) -> LeakedGrants:
+    """Returns the revoked grants. It searches again until it finds none: a grantee may delegate in the meantime."""
+    revoked = LeakedGrants()
+    while (found := await find_grants(client, access_key_id, progress)).grants:
+        for arn, of_key in groupby(found.grants, key=lambda grant: grant.key_arn):
+            grants = list(of_key)
+            for start in range(0, len(grants), REVOKED_GRANTS_MAX):
+                batch = grants[start : start + REVOKED_GRANTS_MAX]
+                await client.revoke_grants_made_by(
+                    access_key_id=access_key_id,
+                    key_id=arn.rpartition("/")[2],
+                    grant_ids=[grant.grant_id for grant in batch],
+                )
+                revoked.grants += batch
+                progress(f"Revoked {len(revoked.grants):,} grants")
+    revoked.unknown = found.unknown
+    return revoked
+
+
+async def revocation_impact(client: RegionOperations, access_key_id: str) -> Impact:
+    found = await find_grants(client, access_key_id)
+    return Impact(
+        target=f"the grants that came from {access_key_id}",
+        effect=f"Revokes {found.summary}. Their grantees lose that access.",
+        undo=PERMANENT,
+        risks=found.doubts,
+    )
