@@ -73,7 +73,10 @@ def write_client_reference(sources: Mapping[str, str]) -> str:
     """Returns the page. `sources` maps paths in the repository to their text."""
     parts = [_HEAD]
     for module, name in (("key_client", "KeyClient"), ("sync_client", "SyncKeyClient")):
-        parts += _client(find_class(sources[f"client/{module}.py"], name), sources[f"client/{module}.py"])
+        client = find_class(source := sources[f"client/{module}.py"], name)
+        base = find_class(source, "RegionOperations").body if module == "key_client" else ()
+        client.body += (one for one in base if isinstance(one, Function) and one.name == "at")
+        parts += _client(client)
     for title, module, name, introduction in _SERVICES:
         parts += [f"## {title}\n", introduction]
         types = ast.parse(sources[f"cluster/wire/{module}.py"]).body
@@ -123,10 +126,9 @@ def _is_named(node: ast.stmt, name: str) -> bool:
     return isinstance(node, Function) and node.name == name
 
 
-def _client(client: ast.ClassDef, source: str) -> Iterator[str]:
+def _client(client: ast.ClassDef) -> Iterator[str]:
     yield f"## {client.name}\n\n{ast.get_docstring(client)}\n"
-    base = find_class(source, ast.unparse(client.bases[0])).body
-    for method in (*client.body, *(one for one in base if isinstance(one, Function) and one.name == "at")):
+    for method in client.body:
         if isinstance(method, Function) and method.name == "__init__":
             yield from _function(method, f"{client.name}()")
         elif isinstance(method, Function) and not method.name.startswith("_"):
