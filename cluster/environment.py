@@ -104,6 +104,27 @@ class Inodes(NamedTuple):
     total: int
 
 
+class HeldWal(Protocol):
+    """The write-ahead log of a database that this process has open.
+
+    While `restore` or `follow` runs, this process must neither write to the database, nor open or close it.
+    """
+
+    def is_lost(self) -> bool:
+        """Whether the file was deleted or moved. Doesn't block."""
+        ...
+
+    def restore(self) -> None:
+        """Durably puts a lost file back. For the process that writes the database."""
+        ...
+
+    def follow(self) -> None:
+        """Switches to the file that another process has restored, if it has."""
+        ...
+
+    def close(self) -> None: ...
+
+
 class Disk(Protocol):
     """The node's files. The methods block: call them inside `run`, or directly where they are known to be quick."""
 
@@ -167,6 +188,10 @@ class Disk(Protocol):
 
     def evict(self, path: Path) -> None:
         """Drops the file from the kernel's cache. That releases this process's POSIX locks on it, such as SQLite's."""
+        ...
+
+    def hold_wal(self, database: Path) -> HeldWal:
+        """Watches the write-ahead log of a database that this process has just read."""
         ...
 
     def free(self, folder: Path) -> int:

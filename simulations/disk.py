@@ -188,6 +188,9 @@ class CrashDisk:
         if file is not None and not file.unsynced:
             file.content[:] = file.durable
 
+    def hold_wal(self, database: Path) -> "_KeptWal":
+        return _KeptWal()
+
     def free(self, folder: Path) -> int:
         return ROOMY_BYTES if self.bytes_max is None else max(0, self.bytes_max - self.bytes_used())
 
@@ -525,6 +528,9 @@ class MountedDisk:
     def evict(self, path: Path) -> None:
         self._live.evict(path)
 
+    def hold_wal(self, database: Path) -> "_KeptWal":
+        return self._live.hold_wal(database)
+
     def free(self, folder: Path) -> int:
         return self._live.free(folder)
 
@@ -568,3 +574,15 @@ def _nothing() -> None:
 
 def _no_matter(_path: Path | None) -> None:
     pass
+
+
+class _KeptWal:
+    """No simulated fault deletes the write-ahead log of a running node."""
+
+    def is_lost(self) -> bool:
+        return False
+
+    def close(self) -> None:
+        pass
+
+    restore = follow = close

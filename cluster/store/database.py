@@ -12,6 +12,7 @@ Opening a database takes four precautions:
 - The WAL is emptied, so that frames of a torn commit never follow newer ones.
 """
 
+import errno
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -58,7 +59,9 @@ class Schema:
 class Database:
     """A locked SQLite database in WAL mode. `create` creates the file; `open` returns an instance to close later."""
 
-    def __init__(self, disk: Disk, path: Path, unlock: Callable[[], None], wal_pages_large: int) -> None:
+    def __init__(
+        self, disk: Disk, path: Path, schema: Schema, unlock: Callable[[], None], wal_pages_large: int
+    ) -> None:
         self.path = path
         self.wal_pages = 0
         self.was_repaired = False
@@ -70,7 +73,14 @@ class Database:
         self._checkpoint_at = wal_pages_large
         self.writing = threading.RLock()
         self._readers: list[apsw.Connection] = []
-        self.writer = self.connect()
+        self.writer = self._connect()
+        try:
+            check_schema(self.writer, path, schema)
+            self.writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+            self.wal = disk.hold_wal(path)
+        except BaseException:
+            close_quietly(self.writer)
+            raise
 
     @classmethod
     def create(cls, disk: Disk, path: Path, schema: Schema, fill: Callable[[apsw.Connection], None]) -> None:
@@ -108,20 +118,36 @@ class Database:
                     remove_database(disk, _unfinished(path))
                 disk.evict(path)
                 scan_wal(disk, path.with_name(path.name + "-wal"))
-                database = cls(disk, path, unlock, wal_pages_large or WAL_PAGES_LARGE)
+                return cls(disk, path, schema, unlock, wal_pages_large or WAL_PAGES_LARGE)
             except BaseException:
                 unlock()
                 raise
-            try:
-                check_schema(database.writer, path, schema)
-                database.writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-            except BaseException:
-                database.close()
-                raise
-            return database
 
-    def connect(self) -> apsw.Connection:
-        """Opens another connection, set up for durability and secrecy. The caller closes it before `close`."""
+    def restore_wal(self) -> None:
+        """Puts the WAL back if somebody has deleted it. Blocking. Raises `DiskFull` or `StoreFailed`."""
+        if self.wal.is_lost():
+            with self.writing, store_errors(self.path):
+                try:
+                    self.wal.restore()
+                except OSError as error:  # A full disk is the usual reason for the deletion, which frees no space.
+                    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                        raise DiskFull(self.path, str(error)) from error
+                    raise
+
+    @contextmanager
+    def connection(self) -> Iterator[apsw.Connection]:
+        """Opens another connection for the block."""
+        with self.writing:
+            self.restore_wal()  # Or the connection would create an empty one, and read damage from it.
+            connection = self._connect()
+        try:
+            yield connection
+        finally:
+            with self.writing:  # `restore_wal` must not redirect a descriptor that has been closed and reused.
+                close_quietly(connection)
+
+    def _connect(self) -> apsw.Connection:
+        """Opens a connection, set up for durability and secrecy."""
         with store_errors(self.path):
             connection = apsw.Connection(str(self.path), flags=apsw.SQLITE_OPEN_READWRITE, vfs=self._disk.vfs)
             try:
@@ -134,7 +160,7 @@ class Database:
 
     def connect_reader(self) -> apsw.Connection:
         """Opens a read-only connection. `close` closes it."""
-        connection = self.connect()
+        connection = self._connect()
         connection.pragma("query_only", True)
         self._readers.append(connection)
         return connection
@@ -146,17 +172,13 @@ class Database:
         Yields a new connection, whose empty page cache hides no damage, and the result of `capture`. That is called
         between two writes, so the store's fields in memory describe the same commit. Raises `StoreDamaged`.
         """
-        connection = self.connect()
-        try:
-            with store_errors(self.path):
-                with self.writing:
-                    connection.execute("BEGIN")
-                    check_schema(connection, self.path, schema)  # The first read pins the commit.
-                    captured = capture()
-                check_structure(connection, self.path)
-                yield connection, captured
-        finally:
-            close_quietly(connection)
+        with self.connection() as connection, store_errors(self.path):
+            with self.writing:
+                connection.execute("BEGIN")
+                check_schema(connection, self.path, schema)  # The first read pins the commit.
+                captured = capture()
+            check_structure(connection, self.path)
+            yield connection, captured
 
     @contextmanager
     def transaction(self) -> Iterator[apsw.Connection]:
@@ -168,6 +190,7 @@ class Database:
         with self.writing:
             if self._failed is not None:
                 raise self._failed
+            self.restore_wal()
             try:
                 self.writer.execute("BEGIN IMMEDIATE")
                 try:
@@ -196,6 +219,7 @@ class Database:
         with self.writing:
             if self._failed is not None:
                 raise self._failed
+            self.restore_wal()
             try:
                 _copy_pages(self.writer, source)
             except apsw.FullError as error:
@@ -287,6 +311,7 @@ class Database:
         SQLite checkpoints and removes the WAL when the last connection closes.
         """
         with self.writing:
+            self.wal.close()
             for connection in (*self._readers, self.writer):
                 close_quietly(connection)
             self._unlock()
@@ -356,7 +381,6 @@ def _set_up(connection: apsw.Connection, path: Path) -> None:
     if connection.pragma("page_size") != PAGE_BYTES:
         raise StoreDamaged(path, "its page size is wrong")
     connection.pragma("synchronous", "FULL")
-    connection.pragma("fullfsync", True)  # For macOS, whose `fsync` leaves writes in the drive's cache.
     connection.pragma("secure_delete", True)
     # Otherwise a statement that modifies more than 16 pages writes its rollback journal to a file in /var/tmp.
     connection.pragma("temp_store", "MEMORY")

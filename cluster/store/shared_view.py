@@ -30,12 +30,16 @@ class SharedView(StateView):
             self._spare = connect_read_only(path, disk.vfs)
             opened.callback(close_quietly, self._spare)
             super().__init__(first, path, StateAuthentication(keys))
+            self._wal = disk.hold_wal(path)
+            opened.callback(self._wal.close)
             self.close = opened.pop_all().close
 
     def move_to(self, index: LogIndex) -> bool:
         """Moves to the newest commit, if that is at `index` and authentic. Returns whether it did."""
         rows = RowReader(self._spare, self._path, self._rows.authentication)
         with store_errors(self._path):
+            if self._wal.is_lost():
+                self._wal.follow()
             self._spare.execute("BEGIN")
             try:
                 meta = rows.meta()

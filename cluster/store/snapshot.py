@@ -25,7 +25,7 @@ from keycluster.cluster.store.authentication import MAC_BYTES, NotAuthentic, Sta
 from keycluster.cluster.store.database import PAGE_BYTES, Database
 from keycluster.cluster.store.errors import SnapshotRefused, StoreDamaged, store_errors
 from keycluster.cluster.store.rows import StateMeta, encode_meta, read_meta
-from keycluster.cluster.store.structure import close_quietly, opened, rebuilt_copy
+from keycluster.cluster.store.structure import opened, rebuilt_copy
 from keycluster.cluster.store.verification import verify_state
 
 _MAGIC = b"kcsnap\x00\x01"
@@ -40,13 +40,9 @@ _encode = msgspec.msgpack.Encoder().encode
 def write_snapshot(disk: Disk, path: Path, database: Database, authentication: StateAuthentication) -> SnapshotMeta:
     """Copies the rows of the database's newest commit to `path`. Replaces a file there once the copy is synced."""
     unfinished = path.with_name(path.name + ".unfinished")
-    source = database.connect()
-    try:
-        with store_errors(database.path), rebuilt_copy(disk, source, unfinished) as target:
-            meta, authentication = read_meta(target, database.path, authentication)
-            _mark_installed(target, meta, authentication)
-    finally:
-        close_quietly(source)
+    with database.connection() as source, store_errors(database.path), rebuilt_copy(disk, source, unfinished) as target:
+        meta, authentication = read_meta(target, database.path, authentication)
+        _mark_installed(target, meta, authentication)
     with store_errors(unfinished):
         _append_trailer(disk, unfinished, meta.snapshot, authentication)
         disk.rename(unfinished, path)

@@ -53,6 +53,7 @@ class StoreChecks:
         task_status.started()
         while True:
             await trio.sleep(POLL_S)
+            await self._upkeep.restore_wals()
             has_new_bugs = self._bugs() != self._verified_bugs and trio.current_time() >= self._ignore_bugs_until
             if self._upkeep.begin_if_due(self._stores.state.view.membership.members):
                 await self._verify()  # First, because a rewrite would discard the rows that damage has hidden.

@@ -61,7 +61,7 @@ from keycluster.node.storage.store_upkeep import StoreUpkeep
 
 FATAL: Final = (StoreError, InvariantBroken, TokenError)
 """Exceptions that stop the node if any component raises them. Token failures during requests become error responses."""
-UPKEEP_POLL_S: Final = 60.0
+UPKEEP_POLL_S: Final = 5.0
 
 log = structlog.get_logger(__name__)
 
@@ -239,6 +239,7 @@ class HsmNode:
         task_status.started()
         while True:
             await trio.sleep(UPKEEP_POLL_S)
+            await self.upkeep.restore_wals()
             if self.upkeep.begin_if_due(self.sharing.others()):
                 await self._verify_store()
                 await self._erase_deleted()

@@ -3,7 +3,6 @@
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from keycluster.cluster.environment import Disk, FolderInUse
@@ -16,7 +15,7 @@ from keycluster.node.startup.paths import can_be_made, user_name
 from keycluster.node.storage.data_directory import LOCK_NAME, LOG_FOLDER, STATE_FOLDER, holds_node, is_unfinished
 from keycluster.node.system.certificate_files import CertificateFiles
 from keycluster.node.system.environment import RealClock, RealDisk
-from keycluster.node.system.operating_system import open_descriptors
+from keycluster.node.system.operating_system import is_descriptor_of, open_descriptors
 
 
 def is_running(data: Path, disk: Disk) -> bool:
@@ -78,15 +77,14 @@ def _check_databases(data: Path, *, is_in_use: bool) -> Iterator[Finding]:
             yield Finding(f"data: {file} is missing: keep a running node running, and replace it")
         elif file.name != LOCK_NAME and is_in_use and not _is_open(file):
             yield Finding(f"data: {file} is a copy that lacks the latest writes: keep the node running, and replace it")
+        elif file.name != LOCK_NAME and is_in_use and not os.path.exists(f"{file}-shm"):
+            # A worker process that is started from now on would create its own, and never see a commit.
+            yield Finding(f"data: {file}-shm was deleted, which loses nothing: restart one node at a time")
 
 
 def _is_open(file: Path) -> bool:
     named = file.stat()
-    for descriptor in open_descriptors():
-        with suppress(OSError):
-            if os.path.samestat(named, os.fstat(descriptor)):
-                return True
-    return False
+    return any(is_descriptor_of(descriptor, named) for descriptor in open_descriptors())
 
 
 def check_certificate(start: NextStart) -> Iterator[Finding]:

@@ -7,7 +7,7 @@ member has its own time of day.
 
 import os
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
@@ -82,6 +82,13 @@ class StoreUpkeep:
     def make_due(self) -> None:
         """Makes the daily work due now, for simulations and benchmarks."""
         self._began_at -= DAY_NS
+
+    async def restore_wals(self) -> None:
+        """Puts back deleted write-ahead logs. A write does that too, but an idle node makes none."""
+        for store in self._stores:
+            if store.database.wal.is_lost():
+                with suppress(DiskFull):  # The node reports that, and the next call tries again.
+                    await self._disk.run(store.database.restore_wal)
 
     async def verify(self) -> None:
         """Verifies all stores, in a quarter of the event loop's time (`pacing.py`). Raises `StoreDamaged`."""

@@ -46,6 +46,7 @@ from keycluster.cluster.environment import (
 from keycluster.cluster.types import Instant, WallTime
 from keycluster.host.files import read_file
 from keycluster.node.system import page_cache
+from keycluster.node.system.held_wal import RealHeldWal
 from keycluster.node.system.helpers import RealHelpers
 from keycluster.node.system.kernel_sync import open_kernel_sync
 from keycluster.node.system.operating_system import IS_LINUX, sync_data, sync_file
@@ -314,6 +315,9 @@ class RealDisk:
 
     def evict(self, path: Path) -> None:
         page_cache.evict(os.fsencode(path))
+
+    def hold_wal(self, database: Path) -> RealHeldWal:
+        return RealHeldWal(database, self.rename)
 
     def free(self, folder: Path) -> int:
         return shutil.disk_usage(folder).free

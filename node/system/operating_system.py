@@ -27,6 +27,13 @@ def open_descriptors() -> list[int]:
     return [int(entry.name) for entry in Path("/proc/self/fd" if IS_LINUX else "/dev/fd").iterdir()]
 
 
+def is_descriptor_of(descriptor: int, file: os.stat_result) -> bool:
+    try:
+        return os.path.samestat(os.fstat(descriptor), file)
+    except OSError:
+        return False
+
+
 def sync_file(descriptor: int) -> None:
     """Makes a file or directory durable. On macOS, `fsync` would leave the writes in the drive's cache."""
     if IS_LINUX or not _flush_drive(descriptor):
@@ -34,11 +41,8 @@ def sync_file(descriptor: int) -> None:
 
 
 def sync_data(descriptor: int) -> None:
-    """Like `sync_file`, but may omit the file's times."""
-    if IS_LINUX:
-        os.fdatasync(descriptor)
-    else:
-        sync_file(descriptor)
+    """Syncs a node's appends. On macOS only `dev` runs nodes, and flushing the drive would add 5 to 20 ms to a call."""
+    (os.fdatasync if IS_LINUX else os.fsync)(descriptor)
 
 
 def _flush_drive(descriptor: int) -> bool:
