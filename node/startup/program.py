@@ -4,6 +4,7 @@ A running node has loaded its code, so it doesn't notice that an upgrade has rem
 """
 
 import sys
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -20,11 +21,13 @@ LOAD_BUCKET: Final = "import keycluster.node.object_stores.bucket"
 LOAD_S_MAX: Final = 60.0
 
 
-async def try_program(*, has_bucket: bool) -> Finding | None:
-    """Loads a node's code as the next start would. Returns None if that works."""
+async def try_program(*, has_bucket: bool, launcher: Path | None = None) -> Finding | None:
+    """Runs the unit's command, and loads a node's code as the next start would. Returns None if that works."""
     python = [str(PACKAGE_DIRECTORY / "current/bin/python"), "-I"] if is_packaged() else [sys.executable, "-P"]
     with trio.move_on_after(LOAD_S_MAX):
         try:
+            if launcher is not None:
+                await run_program(str(launcher), [str(launcher), "--version"])
             await run_program(python[0], [*python, "-c", f"{LOAD_NODE}; {LOAD_BUCKET}" if has_bucket else LOAD_NODE])
         except HelperFailed as failure:
             return Finding(f"the installed program fails ({failure}): install Keycluster again")

@@ -28,7 +28,7 @@ from keycluster.node.startup.checks import check_startup
 from keycluster.node.startup.clear_shares import remaining_shares
 from keycluster.node.startup.findings import Finding, NextStart, risk, skipped
 from keycluster.node.startup.program import try_program
-from keycluster.node.startup.service import boot_paths
+from keycluster.node.startup.service import boot_paths, launcher_of
 from keycluster.node.system.installation import installed_release
 from keycluster.node.system.mounts import require_mount
 from keycluster.node.system.placement import is_on_machine, key_files_on_data_disk
@@ -79,7 +79,7 @@ class SelfTest:
         while True:
             if trio.current_time() >= program_due:
                 program_due = trio.current_time() + PROGRAM_EVERY_S
-                self._program_finding = await try_program(has_bucket=self._inspector.has_bucket)
+                await self._try_program()
             await self._inspect()
             with trio.move_on_after(INSPECT_EVERY_S):
                 await self._requested.wait()
@@ -99,8 +99,12 @@ class SelfTest:
             self._is_running = False
 
     async def _test_start(self) -> None:
-        self._program_finding = await try_program(has_bucket=self._inspector.has_bucket)
+        await self._try_program()
         await self._inspect()
+
+    async def _try_program(self) -> None:
+        inspector = self._inspector
+        self._program_finding = await try_program(has_bucket=inspector.has_bucket, launcher=inspector.launcher)
 
     async def _test_peers(self) -> None:
         failures = await self._dial_peers()
@@ -133,6 +137,8 @@ class Inspector:
             running=config,
         )
         self.has_bucket = config.has_bucket
+        self.launcher = launcher_of(self._start.service)
+        """Read once, because a later edit of the unit is reported as not checked."""
         self._proven = self._settings(config, variables.at_start)
 
     def inspect(self, program_finding: Finding | None = None) -> NodeInspection | None:

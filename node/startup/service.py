@@ -43,6 +43,14 @@ def check_service(start: NextStart) -> Iterator[Finding]:
         )
 
 
+def launcher_of(unit: str | None) -> Path | None:
+    """Returns the `keycluster` command that the unit runs. Not a wrapper, which could start a second node."""
+    with suppress(OSError):  # `check_service` reports an unreadable unit.
+        paths = () if unit is None else _paths(systemd.unit_settings(unit), "ExecStart")
+        return next((path for path in paths if path.name == "keycluster" and path.parent.name == "bin"), None)
+    return None
+
+
 def _paths(settings: dict[str, list[str]], name: str) -> Iterator[Path]:
     """Omits optional paths, which begin with `-`, and those with specifiers or wildcards."""
     for value in settings.get(name, ()):

@@ -13,7 +13,7 @@ from tests.support.health.statuses import NOW, status
 
 def render(*statuses):
     health, template = assess({}, statuses), templates().get_template("overview/region.html")
-    return template.render(health=health, problems=problems(health), static=str, page={"region": "r"})
+    return template.render(health=health, problems=problems(health), static=str, page={"region": "r", "audited": ""})
 
 
 def test_a_healthy_region_has_no_warning():
@@ -32,7 +32,8 @@ def test_an_archive_takes_the_place_of_nightly_backups():
 
 def test_a_finding_is_shown_with_its_remedy():
     page = render(status("n1"), status("n2"))
-    assert all(text in page for text in ("Needs attention", "n3 doesn&#39;t respond", "node remove n3"))
+    assert all(text in page for text in ("Needs attention", "n3 doesn&#39;t respond", "systemctl start keycluster"))
+    assert "node remove" not in page
 
 
 def test_a_dead_leader_is_not_shown_as_the_leader():

@@ -26,6 +26,7 @@ from keycluster.cluster.wire.admin import (
 )
 from keycluster.health import limits
 from keycluster.health.catalogue import CHECKS, OTHER, run_checks
+from keycluster.health.checks import machines
 from keycluster.health.region import AddressTest, CaFile, assess
 from tests.support.health.statuses import NAMES, NOW, backups, condition, member, status
 from tests.support.shipped_monitoring import ROOT, RULES
@@ -257,3 +258,10 @@ def test_every_command_in_a_remedy_exists():
     parser = build_parser()
     for command in commands - {""}:
         parser.parse_args(shlex.split(command)[1:])
+
+
+@pytest.mark.parametrize(("installed", "advice"), [("0.5.0", "Install 0.6.0 again"), ("0.10.0", "Restart one node")])
+def test_a_downgraded_node_is_not_to_be_restarted(installed, advice):
+    inspection = structs.replace(condition().inspection, installed_release=installed)
+    [finding] = machines.releases(assess({}, [status("n1", condition=condition(inspection=inspection))]))
+    assert finding.remedy.startswith(advice)

@@ -91,6 +91,11 @@ def test_clear_shares_count_until_they_are_seen_to_be_gone(tmp_path):
     assert remaining_shares(machine.config) == ()
 
 
+async def test_a_launcher_that_may_not_be_run_is_a_finding(tmp_path):
+    (launcher := tmp_path / "keycluster").write_text("#!/bin/sh")
+    assert "could not be started: Permission denied" in (await try_program(has_bucket=False, launcher=launcher)).text
+
+
 @pytest.mark.slow
 async def test_the_program_needs_its_s3_client_only_with_a_bucket(tmp_path, monkeypatch):
     (tmp_path / "obstore.py").write_text("raise ImportError('no obstore')")

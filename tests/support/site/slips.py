@@ -95,6 +95,11 @@ def encrypt_with_own_key(site: Site) -> None:
     site.aws(f"s3api put-bucket-encryption --bucket kms --server-side-encryption-configuration '{json.dumps(rules)}'")
 
 
+def delete_wals(site: Site) -> None:
+    site.on_nodes("find /var/lib/keycluster -name '*-wal' -delete")
+    site.make_keys(5)
+
+
 def keep_versions(site: Site) -> None:
     site.aws("s3api put-bucket-versioning --bucket kms --versioning-configuration Status=Enabled")
 
@@ -173,6 +178,11 @@ INFORMED = {
     "log deleted to free space": Slip(
         on("b", "rm /var/lib/keycluster/data/log/log.db"), "restart: .*log.db is missing"
     ),
+    "write-ahead logs deleted": Slip(delete_wals),
+    "launcher not executable": Slip(
+        on("b", "chmod o-rx /usr/bin/keycluster"), "restart: .*/usr/bin/keycluster could not be started"
+    ),
+    "user deleted": Slip(on("b", "userdel --force keycluster || true"), unchecked="users, units or mounts"),
     "memory limit added": Slip(on_nodes(drop_in("MemoryMax=10M")), "restart: .*keycluster.service, which was edited"),
     "timing edited on one node": Slip(
         on("b", f"sed -i 's/^lease_ms.*/lease_ms = 2000/' {CONFIG}"), "restart: .*timing"
