@@ -372,7 +372,7 @@ class KeyClient(RegionOperations):
         frame_bytes_max: int = FRAME_BYTES_MAX_DEFAULT,
         progress: Progress | None = None,
     ) -> EnvelopeResult:
-        """Decrypts a message from `encrypt_stream` or an AWS Encryption SDK. If it raises, discard the output.
+        """Decrypts a message from `encrypt_stream` or an Encryption SDK's KMS keyring. On error, discard the output.
 
         Only authenticated plaintext is written, but the signature is verified last. With `key_id`, only a data key
         encrypted under that key is used. The message must have been encrypted with all pairs of `encryption_context`. A

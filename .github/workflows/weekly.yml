@@ -48,7 +48,7 @@ jobs:
           git -C /opt/pkcs11test checkout 2cbe462c62bacf537b9a9a427a1c053d8c2e4760
           make -C /opt/pkcs11test --jobs 4
           install /opt/pkcs11test/pkcs11test /usr/local/bin
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

@@ -376,7 +376,10 @@ async def _unwrap(
                 failures.append((arn, error))
                 break
     if not failures:
-        raise EnvelopeError(f"no data key of the message is from {key_id or 'a KMS key'}")
+        text = f"no data key of the message is from {key_id or 'a KMS key'}"
+        if others := sorted({key.provider for key in header.keys} - {PROVIDER}):
+            text += f". Only the Encryption SDK reads those of the providers {others!r:.200}"
+        raise EnvelopeError(text)
     first = failures[0][1]
     for arn, other in failures[1:]:
         first.add_note(

@@ -62,7 +62,8 @@ _AUTHORIZATION = re.compile(
 _IN_URL = re.compile(rb"(?:^|&)x-amz-", re.IGNORECASE)
 _SECONDS = re.compile(rb"[0-9]{1,6}")
 _DATE = re.compile(rb"[0-9]{8}T[0-9]{6}Z")
-_NEED_NOT_BE_SIGNED = frozenset((b"x-amz-user-agent", b"x-amz-content-sha256"))
+_NEED_NOT_BE_SIGNED = frozenset((b"x-amz-user-agent", b"x-amz-content-sha256", TOKEN_HEADER))
+"""ScyllaDB's client adds the session token after signing. That is safe: it must equal the secret's own token."""
 
 MISMATCH_TEXT: Final = (
     "The request signature we calculated does not match the signature you provided. Check your AWS Secret Access Key "

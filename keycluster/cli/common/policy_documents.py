@@ -1,6 +1,7 @@
 """Reads policy documents from files, or builds them from command-line options."""
 
 import json
+import re
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -8,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cli.common.text_files import read_text_file
 from keycluster.cluster.wire.arn import Arn
+from keycluster.host.text import name_of
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -16,6 +18,7 @@ POLICY_BYTES_MAX: Final = 131_072  # Allows for a policy of 32 KiB in UTF-16 or 
 VERSION: Final = "2012-10-17"
 WHO: Final = "an ARN, or its resource part, such as user/alice, role/backup or service/objects"
 """The help text for an argument that `whole_arn` expands."""
+_OUTSIDE_LATIN_1: Final = re.compile(r"[^\x00-\xff]")
 
 
 def read_document(path: Path) -> str:
@@ -23,9 +26,19 @@ def read_document(path: Path) -> str:
     text = read_text_file(path, "a policy", bytes_max=POLICY_BYTES_MAX)
     try:
         json.loads(text)
+    except json.JSONDecodeError as error:
+        raise _at_fault(path, error) from None
     except (ValueError, RecursionError) as error:
         raise CommandFailed(f"{path}: {error}") from None
+    if found := _OUTSIDE_LATIN_1.search(text):
+        raise _at_fault(path, json.JSONDecodeError("A policy may have only Latin-1 characters", text, found.start()))
     return text
+
+
+def _at_fault(path: Path, error: json.JSONDecodeError) -> CommandFailed:
+    """Names the character, because a curly quote or a no-break space from a web page looks like a valid one."""
+    character = error.doc[error.pos : error.pos + 1]
+    return CommandFailed(f"{path}: {error}{'' if character.isascii() else f': {name_of(character)}'}")
 
 
 async def warn_of_unknown_keys(

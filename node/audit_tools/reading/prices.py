@@ -116,6 +116,11 @@ def parse_prices(content: bytes) -> Prices:
     try:
         # Parse as Decimal: 0.1 has no exact value as a float.
         table = parse_toml(read_text(content), parse_float=Decimal)
+        for name, family in families.items() if isinstance(families := table.get("families"), dict) else ():
+            try:  # One by one, because msgspec's error leaves out a dictionary's key.
+                msgspec.convert(family, Family)
+            except msgspec.ValidationError as error:
+                raise ValueError(f"families.{name}: {error}") from None
         prices = msgspec.convert(table, Prices)
     except (ValueError, ArithmeticError) as error:  # msgspec's errors are ValueErrors.
         raise PricesMalformed(str(error).replace("`$.", "`")) from None

@@ -257,6 +257,14 @@ def test_temporary_credentials_need_their_token() -> None:
         assert refused.value.message == sigv4.UNKNOWN_CLIENT_TEXT
 
 
+def test_a_token_may_be_added_after_signing() -> None:
+    one, request = verifier(), signed(access_key_id=TEMPORARY_KEY)
+    added = with_header(request, sigv4.TOKEN_HEADER, TEMPORARY.session_token.encode())
+    assert one.verify(added, now=NOW, find=find) is TEMPORARY
+    with pytest.raises(UnrecognizedClientException):
+        one.verify(with_header(request, sigv4.TOKEN_HEADER, b"other"), now=NOW, find=find)
+
+
 def test_lasting_access_key_with_a_token_is_refused() -> None:
     """This includes the token that would be derived from its secret."""
     for token in ("token", TEMPORARY.session_token):
@@ -321,9 +329,9 @@ def test_lasting_access_key_with_a_token_is_refused() -> None:
             "'20150830' != '20150831', from '20150831T123600Z'. ",
         ),
         (
-            with_header(signed(), b"x-amz-security-token", b"token"),
+            with_header(signed(), b"x-amz-other", b"value"),
             InvalidSignatureException,
-            "'x-amz-security-token' must be a 'SignedHeader'",
+            "'x-amz-other' must be a 'SignedHeader'",
         ),
         (
             changed(signed(), query=b"X-Amz-Signature=0"),

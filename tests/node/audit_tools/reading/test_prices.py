@@ -80,7 +80,7 @@ def test_no_amount_is_off_by_more_than_half_a_unit(calls: int, price: Decimal, p
         ((b"0.03", b"nan"), "families.symmetric.price: a price from 0"),
         ((b"0.03", b"1e-999999999"), "families.symmetric.price: a price from 0"),
         ((b"0.03", b"1e999999999"), "families.symmetric.price: a price from 0"),
-        ((b"0.03", b'"dear"'), "families"),
+        ((b"0.03", b'"dear"'), "families.symmetric"),
         ((b"10_000", b"0"), "`per` is at least 1"),
         ((b"10_000", b"1.5"), "families"),
         ((b"free", b"fre"), "unknown field `fre`"),
