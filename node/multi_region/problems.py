@@ -92,7 +92,7 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
     replication lag.
     """
     shared = shared_of(key)
-    if key.state is KeyState.PENDING_DELETION or is_restoring(state, key.account):
+    if _is_doomed(key) or is_restoring(state, key.account):
         return ()
     linked = [one for one in shared.known_regions if (link := load_link(state, one)) and link.carries(key.account)]
     queued = [one for one in linked if load_update(state, one, key.key_id)]
@@ -127,7 +127,11 @@ def lost_copy_of(key: KeyRecord) -> str:
     """
     shared = shared_of(key)
     # While the lost region is still in `shared.others`, a separate warning covers it.
-    return "" if shared.others or key.state is KeyState.PENDING_DELETION else shared.lost_copy
+    return "" if shared.others or _is_doomed(key) else shared.lost_copy
+
+
+def _is_doomed(key: KeyRecord) -> bool:
+    return key.state is KeyState.PENDING_DELETION or shared_of(key).is_closing
 
 
 def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]:

@@ -145,9 +145,12 @@ def due_closure(state: StateReader, clock: ClockRecord, account: AccountId) -> S
 
 
 def must_outlive_closure(state: StateReader, key: KeyRecord) -> bool:
-    """Whether the key is a primary that has replicas, or may have lost track of one in a restore (rule M10)."""
+    """Whether the key is a primary that has replicas, or may have lost track of one in a restore (rule M10).
+
+    A hold on the key's own deletion doesn't count: only its account could end that, and the closure has its approval.
+    """
     shared = key.multi_region
-    return shared is not None and (shared.outlives_replicas or (is_primary(key) and is_restoring(state, key.account)))
+    return shared is not None and (shared.has_replicas or (is_primary(key) and is_restoring(state, key.account)))
 
 
 def keys_of(

@@ -244,9 +244,14 @@ class MultiRegion(Record, frozen=True):
         return self.config.primary if handover is not None and handover.region == self.region else self.predecessor
 
     @property
+    def has_replicas(self) -> bool:
+        """Whether the key is a primary with replicas, or may get that role handed back."""
+        return bool(self.others if self.is_primary else self.updating_with)
+
+    @property
     def outlives_replicas(self) -> bool:
-        """Whether deletion must wait: the key is a primary with replicas, or may get that role handed back."""
-        return self.holds_deletion or bool(self.others if self.is_primary else self.updating_with)
+        """Whether the key's scheduled deletion must wait."""
+        return self.holds_deletion or self.has_replicas
 
     @property
     def is_member(self) -> bool:

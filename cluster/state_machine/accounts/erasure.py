@@ -13,9 +13,9 @@ from keycluster.cluster.schema.accounts.lifecycle import CompleteAccountErasure,
 from keycluster.cluster.schema.accounts.records import AccountState, SuspensionRecord, due_closure, must_outlive_closure
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.groups import GroupRecord
-from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord
+from keycluster.cluster.schema.iam.identities import IdentityCountsRecord, RoleRecord, UserRecord, load_identity_counts
 from keycluster.cluster.schema.keys.records import KeyRecord
-from keycluster.cluster.schema.records import StateReader, Table, account_row, decode_record
+from keycluster.cluster.schema.records import StateReader, Table, account_row, decode_record, store
 from keycluster.cluster.state_machine.accounts.suspension import put_suspension
 from keycluster.cluster.state_machine.iam.access_keys import drop_access_key
 from keycluster.cluster.state_machine.iam.identities import drop_identity
@@ -60,6 +60,8 @@ def complete_account_erasure(transition: Transition, body: CompleteAccountErasur
         raise KMSInvalidStateException(NOT_DUE)
     closed = replace(closure, state=AccountState.CLOSED, erased=transition.now, erased_index=transition.index)
     put_suspension(transition, account, closed)
+    sessions = load_identity_counts(state, account).sessions  # Ticks may not have deleted all expired ones yet.
+    store(state, Table.IDENTITY_COUNTS, account_row(account), IdentityCountsRecord(sessions=sessions))
     retire_stores(transition, account)
     transition.concerned.add(account)
 

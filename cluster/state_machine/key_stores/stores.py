@@ -217,13 +217,16 @@ def forget_hsm_keys(transition: Transition, body: ForgetHsmKeys) -> None:
 def retire_stores(transition: Transition, account: AccountId) -> None:
     """Deletes an erased account's stores and HSM clusters, each once its HSMs have deleted the keys' material.
 
-    Until then it keeps a store connected, because the account can't. A wrong password isn't sent again, because that
-    would lock `kmsuser` out.
+    Until then it connects a store, because the account can't. A wrong password isn't sent again, because that would
+    lock `kmsuser` out. An outage ends the connection until the leader's next attempt: the former tenant may have
+    dismantled its HSMs, and nobody could end the alerts about them.
     """
     state = transition.state
     for known in list(key_stores_of(state, account)):
         if not state.scan(Table.HSM_DELETIONS, prefix=key_store_row(known.store_id), limit=1):
             _drop(transition, known)
+        elif known.state is ConnectionState.CONNECTED and known.outage is not None:
+            _put(transition, replace(known, state=ConnectionState.FAILED, error=known.outage, outage=None))
         elif known.state is ConnectionState.DISCONNECTED or known.error in _PASSING_ERRORS:
             _put(transition, replace(known, state=ConnectionState.CONNECTING, attempt=known.attempt + 1, error=None))
     used = {known.cluster_id for known in key_stores_of(state, account)}
@@ -237,6 +240,8 @@ def note_key_store_outage(transition: Transition, body: NoteKeyStoreOutage) -> N
     if known is None or known.state is not ConnectionState.CONNECTED or known.attempt != body.attempt:
         raise KMSInvalidStateException("The custom key store has been disconnected since")
     _put(transition, replace(known, outage=body.outage))
+    if is_erased(transition.state, known.account):
+        retire_stores(transition, known.account)
 
 
 def accept_store_key(transition: Transition, body: CreateKey) -> BackingKey:

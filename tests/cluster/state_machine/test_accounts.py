@@ -17,7 +17,15 @@ from keycluster.cluster.schema.accounts.lifecycle import (
 )
 from keycluster.cluster.schema.accounts.records import AccountState, is_account, load_suspension
 from keycluster.cluster.schema.commands import region_caller
+from keycluster.cluster.schema.iam.attachments import AttachGroupPolicy, AttachRolePolicy
+from keycluster.cluster.schema.iam.boundaries import PutUserPermissionsBoundary
 from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.schema.iam.groups import AddUserToGroup
+from keycluster.cluster.schema.iam.identities import IdentityCountsRecord, load_identity_counts
+from keycluster.cluster.schema.iam.instance_profiles import AddRoleToInstanceProfile, CreateInstanceProfile
+from keycluster.cluster.schema.iam.managed_policies import CreatePolicyVersion
+from keycluster.cluster.schema.iam.oidc_providers import CreateProvider, DeleteProvider
+from keycluster.cluster.schema.iam.organisations import AddAccountToOrganisation
 from keycluster.cluster.schema.iam.sessions import GetSessionToken
 from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, DisableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import load_key
@@ -30,8 +38,10 @@ from keycluster.cluster.wire import admin
 from keycluster.node.operations.maintenance import Maintenance
 from tests.support.cluster.recovery_commands import restore
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.iam_machine import ADMINISTRATOR, ENCRYPTS, IamMachine
 from tests.support.identity_machine import IdentityMachine, trust_policy
 from tests.support.key_machine import OPERATOR_KEY, OTHER_KEY, caller_of, new_access_key
+from tests.support.token_issuer import URL
 
 DAY = 86_400
 NEW = "555500001111"
@@ -40,7 +50,7 @@ DENIED = "AccessDeniedException"
 
 @pytest.fixture
 def machine():
-    machine = IdentityMachine()
+    machine = IamMachine()
     for _ in range(3):
         machine.ok(CountKeys(), caller=machine.region_speaks)
     return machine
@@ -196,6 +206,38 @@ def test_a_closure_erases_all_but_operators_keys_and_its_own_evidence(machine):
     for reuse in (ResumeAccounts((ACCOUNT,)), CreateAccessKey(new_access_key("AKIAROOT000000000001", ACCOUNT))):
         assert machine.code(reuse) == "ConflictException"
     assert machine.code(creation(account=ACCOUNT, is_chosen=True)) == "AlreadyExistsException"
+
+
+def test_an_erasure_leaves_no_iam_object_and_nothing_counted(machine):
+    user, role, group = "alice", "worker", "team"
+    machine.traveller(user)
+    machine.create_role(role)
+    machine.create_group(group)
+    arn = machine.create_policy("encrypts")
+    machine.register_issuer()
+    for body in (
+        CreatePolicyVersion(arn, ENCRYPTS, True),
+        AddUserToGroup(group, user),
+        AttachGroupPolicy(group, arn),
+        AttachRolePolicy(role, ADMINISTRATOR),
+        PutUserPermissionsBoundary(user, arn),
+        CreateInstanceProfile("profile", "/", machine.unique_id("AIPA"), ()),
+        AddRoleToInstanceProfile("profile", role),
+        CreateProvider("https://other.example", ("app",), (), ()),
+        CreateProvider(URL, ("app",), (), ()),
+        DeleteProvider(f"arn:aws:iam::{ACCOUNT}:oidc-provider/{URL.removeprefix('https://')}"),
+        AddAccountToOrganisation(ACCOUNT, "o-abcdefghij", ""),
+        GetSessionToken(900, machine.credential("ASIA")),
+        CloseAccount(ACCOUNT, 7),
+    ):
+        machine.ok(body)
+    machine.pass_time(7 * DAY)
+    maintain(machine)
+    machine.ok(CountKeys(), caller=machine.region_speaks)  # The recheck of the account's policies.
+    left = {Table(table) for table, some in machine.rows().items() if any(ACCOUNT.encode() in row for row in some)}
+    assert left == {Table.ACCOUNTS, Table.SUSPENSIONS, Table.IDENTITY_COUNTS}
+    assert (state_of(machine, ACCOUNT), load_account(machine.state, ACCOUNT).bytes_used) == (AccountState.CLOSED, 0)
+    assert load_identity_counts(machine.state, ACCOUNT) == IdentityCountsRecord()
 
 
 def test_a_cancelled_closure_loses_nothing(machine):

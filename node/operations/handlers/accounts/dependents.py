@@ -101,7 +101,7 @@ def _trusted(role: RoleRecord) -> set[str]:
 def _related(key: KeyRecord) -> Iterator[tuple[str, str]]:
     if (shared := key.multi_region) is not None:
         for region in shared.others:
-            yield region, REPLICA if shared.outlives_replicas else "primary" if region == shared.config.primary else ""
+            yield region, REPLICA if shared.has_replicas else "primary" if region == shared.config.primary else ""
 
 
 def _listed(counts: _Counts) -> tuple[admin.AccountDependent, ...]:

@@ -68,7 +68,8 @@ async def close_account(node: OperatorContext, call: OperatorCall) -> msgspec.St
     if replicas := [one for one in await related_keys(node, account) if one.via == REPLICA]:
         places = ", ".join(f"{one.count:,} in {one.name}" for one in replicas)
         raise ConflictException(
-            f"Account {account} has primary keys with replicas: {places}. Close the account there first, or drop them"
+            f"Account {account} has primary keys with replicas: {places}. Close the account there and wait for its "
+            "erasure, or drop them with `keycluster key drop-replica`"
         )
     body = CloseAccount(account, call.request.pending_window_in_days or DELETION_WINDOW_DAYS_DEFAULT)
     return msgspec.msgpack.decode(await node.propose(call, body), type=admin.CloseAccountResponse)
