@@ -128,7 +128,7 @@ def _erasure_rows(erasure: "AccountErasure") -> Iterator[tuple[str, str]]:
     if erasure.is_archive_pruned is None:
         yield "archive", "the region has none"
     elif erasure.is_archive_pruned:
-        yield "archive", "has lost the keys: it has no object from before the erasure"
+        yield "archive", "has lost the keys: its current timeline has no object from before the erasure"
     else:
         yield "archive", f"still has the keys, and should lose them by {when(erasure.archive_loses_keys)}"
     for number, copy in enumerate(erasure.remaining_copies):
