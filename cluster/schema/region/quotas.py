@@ -31,7 +31,8 @@ class AccountRecord(Record, frozen=True):
     name: Annotated[str, Since(7)] = ""
     created: Annotated[ClusterTime, Since(7)] = ClusterTime(0)  # For an older account, its oldest root key's time.
     creator: Annotated[str, Since(7)] = ""  # The id of the access key that created it, if that is known.
-    opening: Annotated[bytes, Since(7)] = b""  # A hash of CreateAccount's parameters, which a repetition must match.
+    # A hash of CreateAccount's parameters, which a repetition must match. Or the id of the access key that opened it.
+    opening: Annotated[bytes, Since(7)] = b""
     # The time by which a restore's replay has postponed the account's key deletions, and the time of that backup.
     replayed_pause_ns: Annotated[int, Since(7)] = 0
     replayed_backup: Annotated[ClusterTime, Since(7)] = ClusterTime(0)

@@ -29,7 +29,7 @@ def register_access_key(state: StateWriter, access_key: AccessKeyRecord, *, crea
     account = access_key.account
     record = load_account(state, account)
     if not is_account(state, account):
-        record = replace(record, creator=creator)
+        record = replace(record, creator=creator, opening=access_key.access_key_id.encode())
     created = min(record.created or access_key.created, access_key.created)
     store(state, Table.ACCOUNTS, account_row(account), replace(record, created=created))
     if not access_key.operator and not access_key.scope:  # Rule A3: an erasure leaves operators' keys.

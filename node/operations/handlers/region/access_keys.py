@@ -50,7 +50,7 @@ def _created(node: OperatorContext, record: AccessKeyRecord) -> dict[str, Any]:
         "access_key_id": record.access_key_id,
         "secret_access_key": secret_of(node, record),
         "account": record.account,
-        "is_new_account": bool(account.creator) and account.created == record.created if account.created else None,
+        "is_new_account": account.opening == record.access_key_id.encode() if account.created else None,
         "account_name": account.name or None,
     }
 
