@@ -133,6 +133,18 @@ def test_a_guardrail_is_shown_and_its_removal_prints_the_previous_one(cli):
     assert "Policy" not in cli.json("account guardrail show")
 
 
+def test_a_guardrail_leaves_an_operator_the_search_of_custody_changes(cli):
+    cli.ok("account create curious --save curious.json")
+    write_policy("guardrail.json", Effect="Deny", Action="cloudtrail:*", Resource="*")
+    cli.ok("account guardrail set guardrail.json")
+    try:
+        cli.ok("audit query --custody")
+        for line in ("audit query", "audit query --custody --endpoints curious.json"):
+            assert "guardrail" in cli.fails(line)
+    finally:
+        cli.ok("account guardrail remove")
+
+
 def test_reset_policy_returns_a_key_to_its_account(cli):
     cli.ok("account create locked --save locked.json")
     write_policy("policy.json", Effect="Allow", Principal="*", Action="kms:PutKeyPolicy", Resource="*")
