@@ -90,8 +90,8 @@ class Subject:
         if self.is_auditor:
             is_own = question.account == self.principal.account
             return Decision(is_own and question.action in AUDITED_ACTIONS, Reason.AUDITOR)
-        if any(question.context(SUSPENSION, account) for account in sorted({question.account, self.principal.account})):
-            return Decision(False, Reason.SUSPENDED)
+        if (suspended := self.suspension_denial(question)) is not None:
+            return suspended
         if self.barred is not None:
             return Decision(False, self.barred)
         if self.has_session_token and question.action.startswith("iam:"):
@@ -113,6 +113,11 @@ class Subject:
             )
         except _Ambiguous as ambiguous:
             return Decision(False, ambiguous.reason)
+
+    def suspension_denial(self, question: AccessRequest) -> Decision | None:
+        if any(question.context(SUSPENSION, account) for account in sorted({question.account, self.principal.account})):
+            return Decision(False, Reason.SUSPENDED)
+        return None
 
     def guardrail_denial(self, question: AccessRequest) -> Decision | None:
         """The guardrail has its own meter, so that it and an account's policies can't use up each other's steps."""

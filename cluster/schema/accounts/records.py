@@ -16,6 +16,7 @@ from keycluster.cluster.schema.multi_region.records import is_primary, is_restor
 from keycluster.cluster.schema.records import Record, StateReader, Table, account_row, load
 from keycluster.cluster.schema.region.clock import ClockRecord
 from keycluster.cluster.schema.region.custody import Moment
+from keycluster.cluster.schema.region.quotas import AccountRecord
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, RunningTime
 
 MULTI_REGION_PREFIX: Final = "mrk-"
@@ -80,9 +81,12 @@ def account_named(state: StateReader, name: str) -> AccountId | None:
 
 
 def is_account(state: StateReader, account: AccountId) -> bool:
-    """Whether the id is in use, or ever was."""
+    """Whether the id is in use, or ever was. A quota doesn't count: the scope `daily` can set one for any id (A2)."""
     row = account_row(account)
-    return any(state.get(table, row) is not None for table in (Table.ACCOUNTS, Table.SERVICE_ACCOUNTS))
+    record = load(state, Table.ACCOUNTS, row, AccountRecord)
+    if record is not None and (record.created or record.name or record.bytes_used or is_suspended(state, account)):
+        return True
+    return state.get(Table.SERVICE_ACCOUNTS, row) is not None
 
 
 def load_suspension(state: StateReader, account: AccountId) -> SuspensionRecord | None:

@@ -168,14 +168,17 @@ def _authorise_retiring(transition: Transition, key: KeyRecord, grant: GrantReco
     values = values_of_constraint(equals, None if constraint.exact else constraint.context or None)
     sees_key = transition.version >= features.RETIRE_GRANT_CONDITIONS.since
     retiring = "" if grant.retiring is None else grant.retiring.identity
-    is_concerned = account in (grant.account, grant.issuer, retiring)
-    request = subject.request(
-        action="kms:RetireGrant",
-        resource=key_arn(transition.region, grant.account, grant.key_id),
-        account=account if is_concerned else grant.account,
-        context=transition.key_context(key, values) if sees_key else transition.context(values),
-    )
-    decision = subject.decide(request, None, lambda: grant.grant_id.hex() if _names(grant, subject.principal) else "")
+    arn = key_arn(transition.region, grant.account, grant.key_id)
+    context = transition.key_context(key, values) if sees_key else transition.context(values)
+    request = subject.request("kms:RetireGrant", arn, grant.account, context)
+    # Account rules A3 and A9 need the key's real account. With the caller's, it could delete a suspended account's
+    # grant, and would be told of the guardrail.
+    decision = subject.suspension_denial(request) or subject.guardrail_denial(request)
+    if decision is None:
+        if account in (grant.issuer, retiring):
+            request = subject.request("kms:RetireGrant", arn, account, context)
+        named = grant.grant_id.hex() if _names(grant, subject.principal) else ""
+        decision = subject.under(None).decide(request, None, lambda: named)
     if not decision.allowed:
         raise denial(request, decision)
     transition.changed = request.resource

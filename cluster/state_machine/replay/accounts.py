@@ -76,6 +76,7 @@ def _close(state: StateReader, _region: RegionRecord, body: ReplayRevocation) ->
 
     def close(transition: Transition) -> None:
         record = load_account(transition.state, account)
+        record = replace(record, created=record.created or transition.now)
         store(transition.state, Table.ACCOUNTS, account_row(account), record)
         if name and not record.name and account_named(transition.state, name) is None:
             name_account(transition, NameAccount(account, name))

@@ -52,13 +52,13 @@ def _page(request: admin.ListAccountsRequest, view: StateReader) -> admin.ListAc
     limit, marker = request.limit or PAGE_DEFAULT, None
     if request.name is not None:
         account = _find(view, request.name)
-        found = [] if account is None or not is_account(view, account) else [(account, load_account(view, account))]
+        found = [] if account is None else [(account, load_account(view, account))]
     else:
         after = None if request.marker is None else account_row(AccountId(request.marker))
         rows = view.scan(Table.ACCOUNTS, after=after, limit=limit + 1)
         found = [(account_of_row(row), decode_record(stored, AccountRecord)) for row, stored in rows[:limit]]
         marker = found[-1][0] if len(rows) > limit else None
-    wanted = ((account, record) for account, record in found if request.creator in (None, record.creator))
+    wanted = (one for one in found if request.creator in (None, one[1].creator) and is_account(view, one[0]))
     return admin.ListAccountsResponse(accounts=tuple(_entry(view, *one) for one in wanted), next_marker=marker)
 
 
