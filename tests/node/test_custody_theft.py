@@ -192,6 +192,7 @@ class Theft:
             self._keep(self.call(anonymous_caller(SOURCE), "sts:AssumeRoleWithWebIdentity", **fields))
         self.replay_requests()
         if name == "SuspendAccount":  # An outage, which the officers end.
+            self.scene.operate("SuspendAccount", Account=OWNER)  # Not every scope can.
             self.call(self.operator, "ResumeAccounts", Accounts=[OWNER])
             if self.scene.operate("DescribeAccount", Account=OWNER)["State"] != "Suspended":
                 raise Stolen("the thief has resumed an account")
