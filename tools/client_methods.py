@@ -28,6 +28,7 @@ CHANGE_NOTHING: Final = frozenset(
         "ListAccessKeys",
         "ListAuditHeads",
         "DescribeAccount",
+        "ListGrantsMadeBy",
         "ListAccounts",
         "ListAccountDependents",
         "GetGuardrail",

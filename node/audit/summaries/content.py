@@ -63,7 +63,7 @@ EVENT_SECTIONS: Final[Mapping[str, Section]] = {
     **dict.fromkeys(("RestoreRegion", "CreateBackup", "AuditTrailGap"), Section.LIFECYCLES),
     "KeyInventory": Section.INVENTORIES,
 }
-KEPT_READS: Final = frozenset({"RefusedRequests", "ListRoleSessions", *EVENT_SECTIONS})
+KEPT_READS: Final = frozenset({"RefusedRequests", "ListRoleSessions", "ListGrantsMadeBy", *EVENT_SECTIONS})
 """Like IAM's reads, these events are never counted."""
 
 

@@ -15,6 +15,8 @@ ARGUMENTS = {
     "DescribeAccount": {"account": ACCOUNT},
     "FindKeys": {"references": ("alias/app",)},
     "GetApprovalRequest": {"approval_request_id": "00" * 16},
+    "ListAccountDependents": {"account": ACCOUNT},
+    "ListGrantsMadeBy": {"access_key_id": "AKIA" + "A" * 16},
     "ListRelatedKeys": {"related_region": "other-1"},
 }
 
