@@ -4,15 +4,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR, CKU, TokenFlag
+from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR, CKU, DEVICE_FAULTS, TokenFlag
 from keycluster.host.files import read_file
 from keycluster.host.text import read_text
-from keycluster.node.pkcs11.module import Module, Pkcs11Error, labelled_slots
+from keycluster.node.pkcs11.module import Module, Pkcs11Error, TokenInfo
 from keycluster.node.pkcs11.structures import Mechanisms, Template
 from keycluster.node.pkcs11.token_files import TokenFiles
 
 PIN_BYTES_MAX: Final = 1_024
-_PIN_ERRORS: Final = (CKR.PIN_INCORRECT, CKR.PIN_INVALID, CKR.PIN_LEN_RANGE)
+SLOTS_NAMED_MAX: Final = 8
 
 
 class SessionError(Exception):
@@ -24,7 +24,7 @@ class PinUnreadable(SessionError):
 
 
 class WrongPin(SessionError):
-    """The token counted a failed login."""
+    """The token may have counted a failed login. The message has the module's error."""
 
 
 class UserSession:
@@ -43,25 +43,30 @@ class UserSession:
 
     def _log_in(self, pin: bytes, *, is_in_doubt: bool) -> None:
         module, token = self.module, self.token
-        slots = labelled_slots(module, token)
-        if len(slots) != 1:
-            raise SessionError(f"the module has {len(slots) or 'no'} tokens labelled {token!r}")
-        info = module.token_info(slots[0])
+        self._slot, info = _find_token(module, token)
         if is_in_doubt and info.flags & TokenFlag.USER_PIN_COUNT_LOW:
             raise SessionError(f"token {token!r} timed out and counts a wrong PIN: rewrite the PIN file to try again")
         if info.flags & TokenFlag.USER_PIN_FINAL_TRY:
             raise SessionError(f"one more wrong PIN locks token {token!r}, so none is tried: log in with another tool")
         self.model = f"{info.maker} {info.model}".strip()
-        self._slot = slots[0]
         self.handle = module.open_session(self._slot)
         try:
             module.login(self.handle, CKU.USER, pin)
         except Pkcs11Error as error:
-            if error.code in _PIN_ERRORS:
-                raise WrongPin from None
+            self.close()
             if error.code == CKR.PIN_LOCKED:
-                raise SessionError(f"token {token!r} is locked: its security officer must reset the PIN") from None
-            raise
+                advice = "its security officer must reset the PIN, but a TPM's lockout ends by itself"
+                raise SessionError(f"token {token!r} is locked: {advice}") from None
+            if error.code in DEVICE_FAULTS:
+                raise
+            # Any other code: modules report a wrong PIN as CKR_GENERAL_ERROR or CKR_USER_TYPE_INVALID too, and three
+            # retries would lock the token.
+            raise WrongPin(str(error)) from None
+
+    def close(self) -> None:
+        """Frees the device's sessions. An exit doesn't: a YubiHSM has 16, and keeps abandoned ones for 30 s."""
+        with suppress(Pkcs11Error):
+            self.module.close_all_sessions(self._slot)
 
     def replace_handle(self) -> None:
         """Continues in a new PKCS #11 session. The old one stays open, and so keeps the login."""
@@ -90,6 +95,25 @@ class UserSession:
         if len(result) != len(content):
             raise SessionError(f"token {self.token!r} returned {len(result)} bytes of AES-CBC for {len(content)}")
         return result
+
+
+def _find_token(module: Module, label: str) -> tuple[int, TokenInfo]:
+    """Skips faulty slots: a module may also list an appliance that is down, or a card that it doesn't know."""
+    matching, others = [], []
+    for slot in module.slots():
+        try:
+            info = module.token_info(slot)
+        except Pkcs11Error as error:
+            others.append(f"a slot in which {error}")
+        else:
+            if info.label == label:
+                matching.append((slot, info))
+            elif info.label:
+                others.append(repr(info.label))
+    if len(matching) != 1:
+        found = f", only {', '.join(others[:SLOTS_NAMED_MAX])}" if others and not matching else ""
+        raise SessionError(f"the module has {len(matching) or 'no'} tokens labelled {label!r}{found}")
+    return matching[0]
 
 
 def _read_pin(path: str) -> bytes:

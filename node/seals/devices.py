@@ -130,15 +130,18 @@ def aws_variables(seal: SealConfig, environment: Mapping[str, str]) -> dict[str,
 
 def _call_token(seal: SealConfig, owner: SealOwner, request: HelperRequest) -> HelperResponse:
     guard = owner.pin_guards.setdefault(seal, _pin_guard(seal, owner.data, owner.disk))
-    request = msgspec.structs.replace(request, is_pin_in_doubt=guard.begin())
     try:
-        response = call_helper(seal, request)
-    except PinRejected:
-        raise guard.rejected() from None
-    except SealError as error:
-        if isinstance(error.__cause__, TimeoutError):
-            guard.interrupted()
-        raise
+        request = msgspec.structs.replace(request, is_pin_in_doubt=guard.begin())
+        try:
+            response = call_helper(seal, request)
+        except PinRejected as error:
+            raise guard.rejected(str(error)) from None
+        except SealError as error:
+            if isinstance(error.__cause__, TimeoutError):
+                guard.interrupted()
+            raise
+    finally:
+        guard.end()
     guard.accepted()
     return response
 

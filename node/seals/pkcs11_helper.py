@@ -12,13 +12,14 @@ fresh data key, which encrypts the secret in software and authenticates all prec
 import os
 import struct
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES, GCM_NONCE_BYTES
-from keycluster.cluster.wire.pkcs11 import CKA, DEVICE_FAULTS
+from keycluster.cluster.wire.pkcs11 import CKA, CKR, DEVICE_FAULTS
 from keycluster.node.pkcs11.attributes import ENCRYPTION_KEY, KEY_BYTES
 from keycluster.node.pkcs11.module import ModuleUnfit, Pkcs11Error
 from keycluster.node.pkcs11.structures import Template
@@ -35,22 +36,26 @@ _CBC_HEADER: Final = struct.Struct(f"{len(CBC_MAGIC)}s{AES_BLOCK_BYTES}s{KEY_BYT
 def handle(request: HelperRequest) -> HelperResponse:
     try:
         session = UserSession(request.module, request.token, request.pin_file, is_pin_in_doubt=request.is_pin_in_doubt)
-        keys = session.find_keys(request.key)
-        if not request.encrypts:
-            return HelperResponse(content=_decrypt_with_any(session, keys, request))
-        key = keys[0] if keys else _generate_key(session, request.key)
-        if session.reveals(key):
-            raise SealError(f"key {request.key!r} can be read from the token: name a sensitive key, or a new label")
-        secret = request.content
-        return HelperResponse(content=_encrypt_gcm(session, key, secret) or _encrypt_cbc(session, key, secret))
-    except WrongPin:
-        raise PinRejected from None
+        with closing(session):
+            return HelperResponse(content=_run(session, request))
+    except WrongPin as error:
+        raise PinRejected(str(error)) from None
     except (ModuleUnfit, PinUnreadable) as error:
         raise SealError(str(error)) from None
     except SessionError as error:
         raise SealUnavailable(str(error)) from None
     except Pkcs11Error as error:
         raise SealUnavailable(f"token {request.token!r}: {error}") from None
+
+
+def _run(session: UserSession, request: HelperRequest) -> bytes:
+    keys = session.find_keys(request.key)
+    if not request.encrypts:
+        return _decrypt_with_any(session, keys, request)
+    key = keys[0] if keys else _generate_key(session, request.key)
+    if session.reveals(key):
+        raise SealError(f"key {request.key!r} can be read from the token: name a sensitive key, or a new label")
+    return _encrypt_gcm(session, key, request.content) or _encrypt_cbc(session, key, request.content)
 
 
 def _generate_key(session: UserSession, label: str) -> int:
@@ -72,8 +77,10 @@ def _encrypt_gcm(session: UserSession, key: int, secret: bytes) -> bytes | None:
     except Pkcs11Error as error:
         if error.code in DEVICE_FAULTS:  # A passing fault must not select a format that older releases can't open.
             raise
-        # CKR_BUFFER_TOO_SMALL, from a token that appends its nonce, leaves the session's operation active.
-        session.replace_handle()
+        # This code, from a token that appends its nonce, leaves the session's operation active. After any other, a new
+        # session would only harm: NetHSM's module keeps the login in each session.
+        if error.code == CKR.BUFFER_TOO_SMALL:
+            session.replace_handle()
         return None
 
 

@@ -354,6 +354,7 @@ def _restore_lines(report: RestoreReport, plan: RestorePlan, options: argparse.N
         ),
         "Next:",
         f"  1. start the node: {start_command(options.config, 'hsm')}",
+        *([f"     first make sure that {options.config} has a [device] table"] if report.device_keys else []),
         "  2. add a member in another AZ: keycluster hsm join",
         "  3. turn automatic backups on again: keycluster hsm backup enable",
         "     key stores' keys only decrypt until then, or until: keycluster hsm backup create",

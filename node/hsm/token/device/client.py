@@ -2,8 +2,9 @@
 
 from collections import deque
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from math import inf
 from pathlib import Path
@@ -44,6 +45,7 @@ BACKOFF_S_MIN, BACKOFF_S_MAX = 0.5, 15.0
 RELOAD_S: Final = 300.0
 """The time between reloads while one key fails and another works. A reload delays the calls with every key."""
 POLL_S: Final = 0.5
+EXIT_S_MAX: Final = 2.0
 QUEUED_REQUESTS_MAX: Final = 1_024
 WAIT_SHARE: Final = 0.4
 """The share of its caller's timeout that a request may wait in the queue. The rest is for its batch and response."""
@@ -174,17 +176,27 @@ class Device:
 
     async def _run_worker(self, backoff: float) -> None:
         """Returns if the module must be reloaded. Requests then wait for the next worker."""
-        is_pin_in_doubt = await self._disk.run(self._pin.begin)
-        await self._disk.run(self._pin.require_recordable)
-        self._must_reload = False
-        async with piped_process(PROGRAM, dict(self._config.variables), failure=DeviceFailed) as process:
-            self.pid = process.pid
-            await self._log_in(process, is_pin_in_doubt=is_pin_in_doubt)
+        async with AsyncExitStack() as stack:
+            try:
+                is_pin_in_doubt = await self._disk.run(self._pin.begin)
+                await self._disk.run(self._pin.require_recordable)
+                self._must_reload = False
+                worker = piped_process(PROGRAM, dict(self._config.variables), failure=DeviceFailed)
+                process = await stack.enter_async_context(worker)
+                self.pid = process.pid
+                await self._log_in(process, is_pin_in_doubt=is_pin_in_doubt)
+            finally:
+                self._pin.end()
             if self.trouble:
                 # If the device accepts logins but still hangs, requests must not wait for it after every restart.
                 await self._last_key_works(process)
             self._set_trouble("")
-            await self._serve(process, backoff)
+            try:
+                await self._serve(process, backoff)
+            except trio.Cancelled:
+                await _let_exit(process)
+                raise
+            await _let_exit(process)
 
     async def _serve(self, process: trio.Process, backoff: float) -> None:
         """After a failed call, only a reload may replace a dead session, or find a key that has returned."""
@@ -217,8 +229,11 @@ class Device:
         except DeviceFailed:
             self._pin.interrupted()
             raise
+        if isinstance(result, Failure) and result.is_wrong_pin:
+            with trio.CancelScope(shield=True):  # Or a restart would send the PIN again.
+                raise await self._disk.run(partial(self._pin.rejected, result.reason))
         if isinstance(result, Failure):
-            raise await self._disk.run(self._pin.rejected) if result.is_wrong_pin else DeviceFailed(result.reason)
+            raise DeviceFailed(result.reason)
         self._pin.accepted()
         self.model = result.decode()
 
@@ -249,6 +264,14 @@ class Device:
         if any(request.timeout_s < inf for request, _ in batch[: len(results)]):
             _shed(queued, timeout_share=WAIT_SHARE)
         return all(isinstance(result, bytes) for result in results)
+
+
+async def _let_exit(process: trio.Process) -> None:
+    """Gives the worker time to close its sessions, before it is killed."""
+    assert process.stdin is not None
+    with trio.move_on_after(EXIT_S_MAX, shield=True):
+        await process.stdin.aclose()
+        await process.wait()
 
 
 def _shed(requests: Sequence[_Request], *, timeout_share: float) -> None:

@@ -22,7 +22,7 @@ from keycluster.node.hsm.token.device.messages import (
     LogIn,
     Result,
 )
-from keycluster.node.pkcs11.child import run_child
+from keycluster.node.pkcs11.child import GRACE_S, run_child
 from keycluster.node.pkcs11.module import ModuleUnfit, Pkcs11Error
 from keycluster.node.pkcs11.user_session import SessionError, UserSession, WrongPin
 
@@ -73,6 +73,10 @@ class DeviceWorker:
         except _ERRORS as error:
             return [Failure(str(error))] * len(results)
         return results
+
+    def close(self) -> None:
+        if hasattr(self, "_session"):
+            self._session.close()
 
     def _run(self, call: Call) -> bytes:
         if isinstance(call, LogIn):
@@ -165,6 +169,8 @@ def serve(requests: BinaryIO, responses: BinaryIO) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0)
         responses.write(frame(msgspec.msgpack.encode(results)))
         responses.flush()
+    signal.setitimer(signal.ITIMER_REAL, GRACE_S)
+    worker.close()
 
 
 if __name__ == "__main__":

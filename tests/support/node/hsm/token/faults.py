@@ -13,7 +13,10 @@ from keycluster.node.settings.device import DeviceConfig
 from tests.support.node.hsm.token.tokens import settings, softhsm_or_skip
 
 SOURCE = Path(__file__).with_name("faulty_module.c")
-FAULTY = ("C_Login", "C_GenerateKey", "C_UnwrapKey", "C_EncryptInit", "C_Encrypt", "C_Decrypt")
+FAULTY = (
+    *("C_GetSlotList", "C_GetTokenInfo", "C_Login", "C_CloseAllSessions", "C_GenerateKey", "C_UnwrapKey"),
+    *("C_EncryptInit", "C_Encrypt", "C_Decrypt"),
+)
 
 
 def build(folder: Path) -> Path:

@@ -9,7 +9,8 @@
  *     <number>      the function answers this code
  *
  * `ignored` with the number of an attribute orders that C_UnwrapKey leaves it out. `gcm` orders a fault of
- * C_EncryptInit with AES-GCM only.
+ * C_EncryptInit with AES-GCM only. As with NetHSM's module, `slot` lists another slot first, for which C_GetTokenInfo
+ * answers its code, and `session` makes C_EncryptInit answer its code in any session but the one of the login.
  *
  * The first call takes the order, unless it ends with `always`. Calls are counted in `<function>.calls`, a byte each.
  */
@@ -22,6 +23,7 @@
 #include <unistd.h>
 
 #define GARBLE (~0UL)
+#define BAD_SLOT 0x7777UL
 
 typedef unsigned long word;
 typedef word (*function)(word, word, word, word, word, word, word, word);
@@ -65,7 +67,27 @@ static word fault(const char *name) {
         return code ? code : module->functions[INDEX_##name](a, b, c, d, e, f, g, h); \
     }
 
-FAULTY(C_Login)
+static word logged_in;
+
+static word C_GetSlotList(word present, word slots, word count, word d, word e, word f, word g, word h) {
+    word code = module->functions[INDEX_C_GetSlotList](present, slots, count, d, e, f, g, h);
+    if (code || !slots || !fault("slot")) return code;
+    ((word *)slots)[(*(word *)count)++] = *(word *)slots;
+    *(word *)slots = BAD_SLOT;
+    return 0;
+}
+
+static word C_GetTokenInfo(word slot, word info, word c, word d, word e, word f, word g, word h) {
+    return slot == BAD_SLOT ? fault("slot") : module->functions[INDEX_C_GetTokenInfo](slot, info, c, d, e, f, g, h);
+}
+
+static word C_Login(word session, word user, word pin, word length, word e, word f, word g, word h) {
+    word code = fault("C_Login");
+    logged_in = session;
+    return code ? code : module->functions[INDEX_C_Login](session, user, pin, length, e, f, g, h);
+}
+
+FAULTY(C_CloseAllSessions)
 FAULTY(C_GenerateKey)
 FAULTY(C_Encrypt)
 
@@ -79,6 +101,7 @@ static word C_Decrypt(word session, word input, word length, word output, word o
 
 static word C_EncryptInit(word session, word mechanism, word key, word d, word e, word f, word g, word h) {
     word code = *(word *)mechanism == 0x1087 ? fault("gcm") : 0;
+    if (!code && session != logged_in) code = fault("session");
     if (code) return code;
     return module->functions[INDEX_C_EncryptInit](session, mechanism, key, d, e, f, g, h);
 }
@@ -98,7 +121,10 @@ word C_GetFunctionList(void **answer) {
     word (*get)(void **) = library ? (word (*)(void **))dlsym(library, "C_GetFunctionList") : NULL;
     if (!get || get((void **)&module)) return 5;
     list = *module;
+    list.functions[INDEX_C_GetSlotList] = C_GetSlotList;
+    list.functions[INDEX_C_GetTokenInfo] = C_GetTokenInfo;
     list.functions[INDEX_C_Login] = C_Login;
+    list.functions[INDEX_C_CloseAllSessions] = C_CloseAllSessions;
     list.functions[INDEX_C_GenerateKey] = C_GenerateKey;
     list.functions[INDEX_C_UnwrapKey] = C_UnwrapKey;
     list.functions[INDEX_C_EncryptInit] = C_EncryptInit;
