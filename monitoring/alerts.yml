@@ -233,6 +233,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {check: key-stores, summary: "{{ $labels.instance }} of {{ $labels.job }} can't reach {{ $value }} HSMs"}
+      - alert: KeyclusterKeyStoreLacksDevice
+        expr: keycluster_warnings{about="device"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations: {check: key-stores, summary: "{{ $labels.job }}: no HSM of a custom key store can use its device. `keycluster status` names the store"}
 
   - name: keycluster-hsm
     rules:

@@ -63,6 +63,12 @@ class DeviceKeyStatus(HsmMessage, frozen=True, gc=False):
     """The reason why the member's last test of the key failed, or ""."""
 
 
+DEVICE_KEY_REFUSAL: Final = "device key "
+"""The beginning of the message of a `TOKEN_FAILED` that the device has caused."""
+DEVICE_KEY_TROUBLE: Final = "its device key is unavailable"
+"""`Health.trouble` of a member that can't encrypt for that reason."""
+
+
 class DeviceKeyState(HsmMessage, frozen=True, gc=False):
     """One member's report on the device keys that the cluster needs."""
 

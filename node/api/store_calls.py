@@ -21,12 +21,18 @@ from msgspec import Struct
 from keycluster.cluster.schema.commands import REQUEST_ID_BYTES
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.errors import KmsError
+from keycluster.cluster.wire.errors import KmsError, ThrottlingException
 from keycluster.cluster.wire.hsm import HsmMessage, HsmRefusal
 from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.route import PendingRequest, RequestOptions
 from keycluster.node.audit.call_result import CallResult
-from keycluster.node.key_stores.refusals import as_modelled, error_of_refusal, may_succeed_elsewhere, unreachable
+from keycluster.node.key_stores.refusals import (
+    as_modelled,
+    error_of_refusal,
+    may_succeed_elsewhere,
+    too_slow,
+    unreachable,
+)
 from keycluster.node.key_stores.sessions import KeyStoreSessions, NoHsmReady, NoHsmResponse
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
 from keycluster.node.operations.framework.node_context import NodeContext
@@ -58,7 +64,7 @@ class StoreCall(Struct, eq=False):
     has_timed_out: bool = False
     """Whether one of the HSMs in `avoided` didn't respond."""
     refusal: KmsError | None = None
-    """The last error that an HSM returned for this request, if any."""
+    """The error if no other HSM is left: that of one which throttled the request, or else the last one's."""
     result: Any = None
     """A response, a command body, or a KmsError. None while HSMs still have to be called."""
 
@@ -157,8 +163,7 @@ class StoreCalls:
         now = trio.current_time()
         for call in calls:
             if call.terms.deadline <= now:
-                reason = "no HSM responded in time"
-                call.result = call.refusal or self._failed(call, unreachable(call.waiting.route.name, reason))
+                call.result = self._failed(call, too_slow())
             else:
                 self._advance(call, partial(self._again, call.waiting, call.terms))
 
@@ -179,7 +184,9 @@ class StoreCalls:
             error = self._failed(call, error_of_refusal(call.waiting.route.name, refusal))
             if may_succeed_elsewhere(refusal):
                 call.avoided |= {(call.ask.store, member)}
-                call.refusal = error
+                # A busy HSM can serve a retry, whatever is wrong with the others. Clients don't retry their errors.
+                if not isinstance(call.refusal, ThrottlingException):
+                    call.refusal = error
                 self._advance(call, partial(self._again, call.waiting, call.terms))
             else:
                 call.result = error

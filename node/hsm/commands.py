@@ -45,7 +45,7 @@ from keycluster.cluster.wire.hsm_applications import (
     UseKey,
 )
 from keycluster.cluster.wire.hsm_custody import ReadBackup, ReadCustody, RequestChallenge, SubmitApprovals
-from keycluster.cluster.wire.hsm_device_keys import AdoptDeviceKey
+from keycluster.cluster.wire.hsm_device_keys import DEVICE_KEY_TROUBLE, AdoptDeviceKey
 from keycluster.cluster.wire.hsm_facts import MEMBERS_MAX, OFFICER
 from keycluster.cluster.wire.hsm_officer import (
     ALL_ANSWERS,
@@ -364,7 +364,7 @@ class CommandHandler:
     async def _read_health(self, _client: ClientSession, _request: ReadHealth, _request_id: bytes) -> HsmMessage:
         health, state = await self._members.health(), self._custody.backup_state()
         if not health.trouble and self._device_keys.status().trouble:
-            health = replace(health, trouble="its device key is unavailable")
+            health = replace(health, trouble=DEVICE_KEY_TROUBLE)
         return replace(health, keys_without_backup=state.keys_without_backup, has_automatic_backups=state.is_automatic)
 
     async def _list_keys(self, _client: ClientSession, request: ListKeys, _request_id: bytes) -> HsmMessage:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.wire.hsm import SEALED_OVERHEAD_BYTES
-from keycluster.cluster.wire.hsm_device_keys import DEVICE_KEY_ID_BYTES, DeviceKey
+from keycluster.cluster.wire.hsm_device_keys import DEVICE_KEY_ID_BYTES, DEVICE_KEY_REFUSAL, DeviceKey
 from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
 from keycluster.node.hsm.token.device.client import Device, DeviceFailed
 from keycluster.node.hsm.token.device.messages import CbcCall
@@ -80,7 +80,7 @@ class DoubleEncryption:
             if isinstance(again, DeviceFailed):
                 results[place] = again
             elif again != calls[place].content:
-                results[place] = DeviceFailed(f"device key {key}: the device returns wrong results")
+                results[place] = DeviceFailed(f"{DEVICE_KEY_REFUSAL}{key}: the device returns wrong results")
         return results
 
     async def _open(self, asked: PlannedUse, inner: bytes) -> bytes | TokenError:
@@ -92,7 +92,7 @@ class DoubleEncryption:
 
     async def _cbc(self, key: DeviceKey, calls: Sequence[CbcCall], deadline: float) -> list[bytes | DeviceFailed]:
         if self._device is None:
-            raise DeviceFailed(f"device key {key}: {NO_DEVICE}")
+            raise DeviceFailed(f"{DEVICE_KEY_REFUSAL}{key}: {NO_DEVICE}")
         return await self._device.cbc(calls, deadline=deadline)
 
 

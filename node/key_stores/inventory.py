@@ -19,6 +19,7 @@ from keycluster.cluster.types import KeyId, NodeId
 from keycluster.cluster.wire.admin import KeyStoreProtection
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import LISTED_MAX, HsmMessage, HsmRefusal, HsmRequest, Keys, ListKeys
+from keycluster.cluster.wire.hsm_device_keys import DEVICE_KEY_TROUBLE
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
 from keycluster.node.concurrency.pacing import pause_scan, scan_page
 from keycluster.node.consensus.interface import Consensus
@@ -55,6 +56,15 @@ class KeyStoreInventory:
         self._sessions = sessions
         self._results: dict[str, KeyStoreProtection] = {}
         self._comparisons: dict[str, _Comparison] = {}
+        self._without_device: set[str] = set()
+
+    def device_warning(self) -> str:
+        """Returns a warning that names the stores in which no usable HSM is left because of its device, or ""."""
+        stores = sorted(self._without_device)
+        if not stores:
+            return ""
+        named = ", ".join(stores[:NAMED_MAX]) + (f" and {len(stores) - NAMED_MAX} more" if stores[NAMED_MAX:] else "")
+        return f"no HSM of custom key store {named} can use its device, so the keys that need it can't be used"
 
     def status(self) -> tuple[KeyStoreProtection, ...]:
         """Returns an entry for each store that has keys."""
@@ -74,6 +84,7 @@ class KeyStoreInventory:
         for hsm in self._sessions.statistics():
             hsms.get(hsm.store, []).append(hsm)
         self._comparisons = {store: self._comparisons.get(store, _Comparison()) for store in hsms}
+        self._without_device.intersection_update(hsms)
         results = {}
 
         async def check(store: str) -> None:
@@ -94,6 +105,10 @@ class KeyStoreInventory:
         ready = [hsm.member for hsm in hsms if hsm.state is LinkState.READY]
         responses = {member: await self._ask(store, ReadHealth(), members - {member}) for member in ready}
         healthy = {node: each for node, each in responses.items() if isinstance(each, Health) and not each.trouble}
+        troubles = {each.trouble for each in responses.values() if isinstance(each, Health)}
+        self._without_device.discard(store)
+        if DEVICE_KEY_TROUBLE in troubles and not healthy:
+            self._without_device.add(store)
         counts = [each.keys_without_backup for each in healthy.values() if each.keys_without_backup is not None]
         # An HSM that hasn't told may have keys that the others lack.
         is_known = any(counts) or 0 < len(counts) == len(members)

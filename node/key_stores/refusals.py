@@ -16,9 +16,13 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
 )
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_device_keys import DEVICE_KEY_REFUSAL
 from keycluster.node.concurrency.quota import THROTTLED_TEXT
 
 UNREACHABLE_TEXT: Final = "KMS cannot communicate with your CloudHSM cluster"
+DEVICE_REASON: Final = (
+    "Its HSMs respond, but can't use the device key that this call needs: `keycluster hsm status` gives the cause."
+)
 
 _TEXTS: Final[Mapping[HsmCode, str]] = {
     HsmCode.KEY_NOT_FOUND: "The CloudHSM cluster does not have the key material of this KMS key.",
@@ -58,7 +62,14 @@ def error_of_refusal(operation: str, refusal: HsmRefusal) -> KmsError:
     if refusal.code is HsmCode.THROTTLED:
         return ThrottlingException(THROTTLED_TEXT)
     text = _TEXTS.get(refusal.code, UNREACHABLE_TEXT)
-    return _CODES.get(operation, KMSInvalidStateException)(text, detail=f"an HSM refused: {refusal.code}: {refusal}")
+    reason = DEVICE_REASON if refusal.message.startswith(DEVICE_KEY_REFUSAL) else ""
+    kind = _CODES.get(operation, KMSInvalidStateException)
+    return kind(text, detail=f"an HSM refused: {refusal.code}: {refusal}", reason=reason)
+
+
+def too_slow() -> KmsError:
+    """Returns the error for a call whose deadline has passed while an HSM could still serve it."""
+    return ThrottlingException(THROTTLED_TEXT, detail="no HSM responded in time")
 
 
 def as_modelled(operation: Operation, refusal: KmsError) -> KmsError:

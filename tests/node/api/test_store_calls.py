@@ -60,7 +60,7 @@ class Hsms(KeyStoreSessions):
 
     def _answer(self, member: NodeId, request: HsmRequest) -> HsmMessage | HsmRefusal:
         code = self.refuses.get((member, type(request)))
-        return Content(bytes(30)) if code is None else HsmRefusal(code)
+        return Content(bytes(30)) if code is None else HsmRefusal(code, "device key k" * (code is HsmCode.TOKEN_FAILED))
 
 
 class StoreRegion(Region):
@@ -113,7 +113,16 @@ async def test_silence_ends_at_the_deadline(region: StoreRegion) -> None:
     answer = await region.encrypt(seconds=5)
     assert trio.current_time() - began < 5.1
     assert answer.error is not None
-    assert (answer.error.code, answer.error.message) == ("KMSInvalidStateException", UNREACHABLE_TEXT)
+    assert answer.error.code == "ThrottlingException"
+
+
+@pytest.mark.parametrize("busy", [A, B])
+async def test_a_busy_hsm_outweighs_one_without_its_device(region: StoreRegion, busy: NodeId) -> None:
+    region.hsms.refuses = {(A, Encrypt): HsmCode.TOKEN_FAILED, (B, Encrypt): HsmCode.TOKEN_FAILED}
+    error = (await region.encrypt()).error
+    assert (error.message, "device key" in error.explained) == (UNREACHABLE_TEXT, True)
+    region.hsms.refuses[busy, Encrypt] = HsmCode.THROTTLED
+    assert (await region.encrypt()).error.code == "ThrottlingException"
 
 
 @pytest.mark.parametrize(

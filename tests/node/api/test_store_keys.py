@@ -21,6 +21,7 @@ from keycluster.cluster.wire.operations import (
     ReEncryptResponse,
 )
 from keycluster.node.audit.spool import Judged
+from keycluster.node.concurrency.quota import THROTTLED_TEXT
 from keycluster.node.hsm.state.log_files import read_frames
 from keycluster.node.hsm.state.secrets import LOG_FOLDER
 from keycluster.node.key_stores.refusals import UNREACHABLE_TEXT
@@ -194,5 +195,5 @@ async def test_each_call_has_its_own_deadline(tmp_path: Path) -> None:
         await client.send(encode_requests(calls))
         hurried = await client.replies(2)  # They come first.
         assert hurried.keys() == {calls[0].id, calls[2].id}
-        assert errors_of(hurried) == {UNREACHABLE_TEXT}
+        assert errors_of(hurried) == {THROTTLED_TEXT}
         assert errors_of(await client.replies(2)) == set()

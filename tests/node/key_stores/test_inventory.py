@@ -6,6 +6,7 @@ import trio
 from keycluster.cluster.schema.key_stores.records import hsm_key_name
 from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion
 from keycluster.cluster.wire.hsm import DeleteKey
+from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.node.hsm.custody.backup_format import read_backup
 from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup
 from keycluster.node.key_stores.inventory import KeyStoreInventory
@@ -37,8 +38,12 @@ async def test_the_leader_reports_missing_material_and_missing_backups(tmp_path)
         await set_recovery_key(cluster.officer, cluster)
         await confirm_backup(cluster.officer, read_backup((await fetch_backup(cluster.officer)).content).header)
         assert await report() == (0, 0, ())
+        assert not inventory.device_warning()
         await cluster.stop(1)
         assert await report() == (None, 0, ())
+        await cluster.running[0].sharing.set_device_key(DeviceKey("k", bytes(16)), entropy=cluster.environment.entropy)
+        await report()
+        assert f"{store} can use its device" in inventory.device_warning()
         await cluster.stop(0)
-        assert await report() == (None, None, ())
+        assert (await report(), inventory.device_warning()) == ((None, None, ()), "")
         nursery.cancel_scope.cancel()

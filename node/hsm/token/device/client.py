@@ -16,7 +16,7 @@ import trio
 
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.wire.frames import FrameMalformed, FrameSplitter, frame
-from keycluster.cluster.wire.hsm_device_keys import DeviceKey
+from keycluster.cluster.wire.hsm_device_keys import DEVICE_KEY_REFUSAL, DeviceKey
 from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
 from keycluster.node.hsm.token.device.messages import (
     BATCH_CALLS_MAX,
@@ -284,7 +284,7 @@ def _shed(requests: Sequence[_Request], *, timeout_share: float) -> None:
 
 def _error_of(call: CbcCall, failure: Failure) -> DeviceFailed:
     kind = DeviceOverloaded if failure is _OVERLOADED else DeviceFailed
-    return kind(f"device key {call.key}: {failure.reason}")
+    return kind(f"{DEVICE_KEY_REFUSAL}{call.key}: {failure.reason}")
 
 
 async def _exchange(process: trio.Process, calls: list[Call], seconds: float) -> list[Result]:
