@@ -91,6 +91,8 @@ class MembershipCommands:
         self.expiries = ClientExpiries(sharing)
         self.key_files_on_data_disk: Callable[[], tuple[str, ...]] = tuple
         """The process that has unsealed the node replaces this."""
+        self.cursors: dict[NodeId, int] = {}
+        """The place up to which each other member has stored this one's records, as of its latest poll."""
         self._sharing = sharing
         self._others = others
         self._attempts = attempts
@@ -298,6 +300,8 @@ class MembershipCommands:
         if is_member and caller is None:
             return Facts(members, (), request.after, chain.id, rotations)  # So that it learns of its removal.
         is_trusted = caller is not None and self._sharing.trusts(caller, request.ca_id)  # Rule H3.
+        if caller is not None and request.ca_id == chain.id:  # With another id, it only compares the records.
+            self.cursors[caller] = request.after
         store, my_az = self._sharing.store, self.me.az
         in_other_az = any(m.identity_key == public_key and m.az != my_az for m in self._sharing.others().values())
 

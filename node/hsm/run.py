@@ -50,6 +50,7 @@ from keycluster.node.hsm.state.record_store import DAMAGED_NAME, REWRITTEN, Reco
 from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX, ReplicatedState
 from keycluster.node.hsm.state.rotation_attempts import RotationAttempts
 from keycluster.node.hsm.state.secrets import LOG_FOLDER, HsmSecrets
+from keycluster.node.hsm.state.session_tombstones import SessionTombstones
 from keycluster.node.hsm.token.device.client import Device
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.tokens import open_token
@@ -113,6 +114,7 @@ class HsmNode:
         members = MembershipCommands(
             self.sharing, self.others, self.attempts, token=self.token, log=self.log, upkeep=self.upkeep
         )
+        self._tombstones = SessionTombstones(self.sharing, self.others, members.cursors)
         snapshots = SnapshotSource(
             self.sharing, self.others, token=self.token, private_key=secrets.private_key, clock=clock, entropy=entropy
         )
@@ -213,6 +215,7 @@ class HsmNode:
             actor("link", self._serve),
             *(() if self.config.kmip is None else (actor("KMIP", partial(self._serve_kmip, self.config.kmip)),)),
             ActorSpec("backups", self.backups.run, OnFailure.RESTART),
+            ActorSpec("session keys' tombstones", self._tombstones.run, OnFailure.RESTART),
             *self.extra_actors,
         )
 

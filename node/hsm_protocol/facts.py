@@ -6,7 +6,7 @@ converge.
 
 import hashlib
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, TypeVar
 
 import msgspec
@@ -20,10 +20,12 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_applications import Attributes
+from keycluster.cluster.wire.hsm_attributes import read_extra
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact
 from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import (
     OFFICER,
+    SESSION_KEY_TOMBSTONE,
     CryptoUserFact,
     DeviceMaterialFact,
     Fact,
@@ -240,6 +242,23 @@ def merge(known: dict[RecordId, Fact], facts: Iterable[Fact]) -> None:
     for fact in facts:
         if supersedes(fact, known.get((fact.kind, fact.name))):
             known[fact.kind, fact.name] = fact
+
+
+def is_session_tombstone(fact: Fact) -> bool:
+    return fact.kind is FactKind.OBJECT_DELETED and fact.content == SESSION_KEY_TOMBSTONE
+
+
+def without_session_keys(facts: Collection[Fact]) -> list[Fact]:
+    """Leaves out PKCS #11 session keys and their tombstones.
+
+    Such a key must not come back from a backup or a removed member: its deletion may be in no backup, and be forgotten.
+    """
+    attributes = (
+        (fact.name, content_of(fact, Attributes)) for fact in facts if fact.kind is FactKind.OBJECT_ATTRIBUTES
+    )
+    sessions = {name for name, each in attributes if read_extra(each).is_session_key}
+    sessions.update(fact.name for fact in facts if is_session_tombstone(fact))
+    return [fact for fact in facts if fact.kind not in _NAMED_BY_OBJECT or fact.name not in sessions]
 
 
 def is_kmip_object(fact: Fact) -> bool:

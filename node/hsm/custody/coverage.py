@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_attributes import read_extra
-from keycluster.cluster.wire.hsm_facts import SESSION_KEY_TOMBSTONE, Fact, FactKind
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS, stored_recovery_key_id
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm_protocol.facts import (
@@ -26,6 +26,7 @@ from keycluster.node.hsm_protocol.facts import (
     content_of,
     has_key,
     is_destroyed_kmip_object,
+    is_session_tombstone,
 )
 
 RECEIPT: Final = BACKUP_RECORDS + b"receipt-%d"
@@ -65,7 +66,8 @@ class BackupCoverage:
 
         The recovery key is the key to which backups are encrypted.
         """
-        keys = ((each.kind, each.name) for _, each in self._state.store.after(0) if self._is_key(each))
+        kinds = (FactKind.KEY, FactKind.APPLICATION_OBJECT, FactKind.OBJECT)
+        keys = ((kind, each.name) for kind in kinds for each in self._state.store.of(kind) if self._is_key(each))
         return BackupContents(stored_recovery_key_id(self._state.store.get), frozenset(keys))
 
     def uncovered(self) -> set[RecordId]:
@@ -92,7 +94,7 @@ class BackupCoverage:
             return bool(stored and stored.attributes and not read_extra(stored.attributes).is_session_key)
         if record.kind is FactKind.OBJECT:
             return not record.name.startswith(BACKUP_RECORDS) and not self._state.store.is_withheld(record)
-        return (record.kind, record.content) != (FactKind.OBJECT_DELETED, SESSION_KEY_TOMBSTONE)
+        return not is_session_tombstone(record)
 
     async def write_receipt(self, contents: BackupContents) -> list[Fact]:
         """Marks the keys in a manual backup as backed up, once the officer has saved the file.

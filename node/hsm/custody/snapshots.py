@@ -7,17 +7,16 @@ from msgspec.structs import replace
 
 from keycluster.cluster.environment import Clock, Entropy, WrapError
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
-from keycluster.cluster.wire.hsm_attributes import read_extra
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.node.hsm.custody.backup_format import BackupHeader, new_header, write_backup
 from keycluster.node.hsm.custody.coverage import BackupContents, BackupCoverage
 from keycluster.node.hsm.custody.recovery_key import NO_RECOVERY_KEY, stored_recovery_key
 from keycluster.node.hsm.fresh_material import FreshMaterial
-from keycluster.node.hsm.state.objects import OBJECT_KINDS
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import Token
+from keycluster.node.hsm_protocol.facts import without_session_keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +58,7 @@ class SnapshotSource:
         if record is None or key is None:
             raise HsmRefusal(HsmCode.NOT_ENABLED, NO_RECOVERY_KEY)
         # The snapshot comes first: masking keys are only ever added, so these can unwrap every key in it.
-        # It leaves session keys out: their deletion causes no backup, so a restore would bring them back.
-        objects = self._state.objects.by_name.items()
-        sessions = {name for name, each in objects if each.attributes and read_extra(each.attributes).is_session_key}
-        stored = (fact for _, fact in store.after(0) if not store.is_withheld(fact))
-        records = [fact for fact in stored if fact.kind not in OBJECT_KINDS or fact.name not in sessions]
+        records = without_session_keys([fact for _, fact in store.after(0) if not store.is_withheld(fact)])
         contents = self.coverage.contents()
         (member, _), ca = self._state.members()[self._state.me.node], self._state.chain.ca
         masking_keys = await self._token.back_up_masking_keys(key.public_key)

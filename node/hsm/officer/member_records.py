@@ -15,6 +15,7 @@ from keycluster.node.hsm_protocol.facts import (
     is_kmip_object,
     is_news,
     is_restriction,
+    is_session_tombstone,
     merge,
 )
 from keycluster.node.hsm_protocol.link_client import HsmLink
@@ -73,6 +74,8 @@ class MemberRecords:
         """
         if record.kind is FactKind.OBJECT and record.name.startswith((MEMBER_REPORT, MEMBER_CERTIFICATE)):
             return False  # These are of use only while their own member exists.
+        if is_session_tombstone(record) and self.get(FactKind.APPLICATION_OBJECT, record.name) is None:
+            return False  # The member may have forgotten it (`session_tombstones.py`).
         return is_news(record, self.get)
 
 

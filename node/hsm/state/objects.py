@@ -119,6 +119,10 @@ class ApplicationObjects:
             for record in self._store.of(kind):
                 self._index(record)
 
+    @property
+    def has_pending_deletions(self) -> bool:
+        return bool(self._deleted_keys)
+
     def note_restrictions(self, records: Sequence[Fact]) -> None:
         """Updates the index after storing records that revoke or restore a user's access to a shared key."""
         for record in records:

@@ -103,7 +103,7 @@ class RecordStore:
         self.database = database
         self._cipher = AESGCM(key)
         self._entropy = entropy
-        self._records: dict[RecordId, tuple[int, Fact]] = {}
+        self._records: dict[FactKind, dict[bytes, tuple[int, Fact]]] = {kind: {} for kind in FactKind}
         self._order: list[tuple[int, RecordId]] = []
         """Local sequence numbers with their records' ids, in ascending order. A rewritten record gets a new number, and
         readers skip its old entry until `_compact_order` drops it."""
@@ -158,11 +158,11 @@ class RecordStore:
     # Reads, on the event loop.
 
     def get(self, kind: FactKind, name: bytes) -> Fact | None:
-        known = self._records.get((kind, name))
+        known = self._records[kind].get(name)
         return None if known is None else known[1]
 
     def of(self, kind: FactKind) -> Iterator[Fact]:
-        return (record for (of, _), (_, record) in self._records.items() if of is kind)
+        return (record for _, record in self._records[kind].values())
 
     def is_withheld(self, record: Fact) -> bool:
         return record.kind is FactKind.OBJECT and record.name in self.withheld
@@ -175,8 +175,8 @@ class RecordStore:
         """Yields each record whose local sequence number is above `place`, with that number, in order."""
         order = self._order  # `_compact_order` may replace the list while the caller waits between two records.
         for position in range(bisect_right(order, place, key=lambda entry: entry[0]), len(order)):
-            came, name = order[position]
-            known = self._records.get(name)
+            came, (kind, name) = order[position]
+            known = self._records[kind].get(name)
             if known is not None and known[0] == came:
                 yield came, known[1]
 
@@ -252,9 +252,9 @@ class RecordStore:
         """Applies `change` to the in-memory copy of the database. Call this after `write` has committed `change`."""
         for place, record in enumerate(change.records, self.last_place + 1):
             self._index(place, record)
-        for name in change.erased:
-            self._records.pop(name, None)
-        if len(self._order) > 2 * len(self._records):
+        for kind, erased in change.erased:
+            self._records[kind].pop(erased, None)
+        if len(self._order) > 2 * sum(map(len, self._records.values())):
             self._compact_order()
         self.keys.update(change.keys)
         for material in change.forgotten:
@@ -267,16 +267,15 @@ class RecordStore:
             self.set_aside.pop(name, None)
 
     def _index(self, place: int, record: Fact) -> None:
-        name = record.kind, record.name
-        self._records[name] = place, record
-        self._order.append((place, name))
+        self._records[record.kind][record.name] = place, record
+        self._order.append((place, (record.kind, record.name)))
         if is_restriction(record):
             self.restrictions.setdefault(record.name.rpartition(b"/")[0], set()).add(record.name)
 
     def _compact_order(self) -> None:
         """Drops the entries of rewritten and erased records."""
         # The last entry always stays. Otherwise its number would be reused, and peers would skip the new record.
-        kept = {self.last_place, *(place for place, _ in self._records.values())}
+        kept = {self.last_place, *(place for of_kind in self._records.values() for place, _ in of_kind.values())}
         self._order = [entry for entry in self._order if entry[0] in kept]
 
     def _released(self, change: StoreUpdate) -> list[bytes]:

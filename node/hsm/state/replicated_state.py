@@ -279,6 +279,12 @@ class ReplicatedState:
     async def forget_set_aside(self, names: Sequence[RecordId]) -> None:
         await self._write_in_turn(StoreUpdate(settled=names))
 
+    async def erase(self, records: Sequence[Fact]) -> None:
+        """Removes records that no index refers to, without a trace. Raises `HsmRefusal`."""
+        await trio.lowlevel.checkpoint()
+        if records:
+            await self._write_in_turn(StoreUpdate(erased=[(record.kind, record.name) for record in records]))
+
     async def note_masking_keys(self) -> None:
         self.held_generation = max((id_.generation for id_ in await self._token.masking_keys()), default=0)
 

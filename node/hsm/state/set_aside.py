@@ -27,6 +27,7 @@ from keycluster.node.hsm_protocol.facts import (
     content_of,
     has_key,
     is_kmip_object,
+    is_session_tombstone,
     kept_key_record_name,
 )
 from keycluster.node.identity.pki import public_key_of
@@ -190,7 +191,7 @@ def describe_update(record: Fact) -> str:
     if is_kmip_object(record):
         uid = record.name.removeprefix(KMIP_OBJECT).decode(errors="replace")
         return f"a change, revocation or the destruction of KMIP object {uid}"
-    if record.kind not in _UPDATES:
+    if record.kind not in _UPDATES or is_session_tombstone(record):
         return ""
     if record.kind in (FactKind.KEY_DELETED, FactKind.OBJECT_DELETED, FactKind.OBJECT_ATTRIBUTES, FactKind.KEY_SHARE):
         name, user = record.name[:KEY_NAME_BYTES].hex(), record.name[KEY_NAME_BYTES:].decode(errors="replace")

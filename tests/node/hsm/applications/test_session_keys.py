@@ -1,0 +1,77 @@
+"""Destroyed session keys leave nothing behind, and no member brings one back."""
+
+import pytest
+import trio
+from msgspec import msgpack
+
+from keycluster.cluster.wire.hsm_applications import Attributes
+from keycluster.cluster.wire.hsm_attributes import Extra
+from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
+from keycluster.node.hsm.officer.backup_client import fetch_backup
+from keycluster.node.hsm.state.session_tombstones import SWEEP_S
+from tests.support.node.hsm.applications import application_cluster
+from tests.support.node.hsm.custody import opened_backup, set_recovery_key
+
+pytestmark = pytest.mark.virtual_time
+SESSION = Attributes("", b"", msgpack.encode(Extra(is_session_key=True)))
+LONG_S = 4 * SWEEP_S
+
+
+async def generate(user, attributes=SESSION):
+    return (await user.generate_key(KeyType.AES_256, Usage.ENCRYPT, attributes)).name
+
+
+def traces(hsm, names):
+    """Returns the kinds of the records about these objects, by member."""
+    return [
+        {each.kind for _, each in node.sharing.store.after(0) if each.name in names} for node in hsm.running.values()
+    ]
+
+
+async def test_only_a_permanent_keys_tombstone_stays_in_members_and_backups(tmp_path):
+    async with application_cluster(tmp_path) as cluster:
+        hsm, user = cluster.hsm, await cluster.user("web")
+        await set_recovery_key(hsm.officer, hsm)
+        sessions, permanent = [await generate(user) for _ in range(3)], await generate(user, Attributes("k", b"k"))
+        for name in (*sessions, permanent):
+            await user.delete(name)
+        in_backup = {each.name for each in opened_backup(hsm, (await fetch_backup(hsm.officer)).content).records}
+        assert in_backup & {*sessions, permanent} == {permanent}
+        await trio.sleep(LONG_S)
+        assert (traces(hsm, sessions), traces(hsm, [permanent])) == ([set()] * 2, [{FactKind.OBJECT_DELETED}] * 2)
+
+
+@pytest.mark.parametrize("absence", ["stopped", "cut off"])
+async def test_a_member_that_was_away_brings_none_back(tmp_path, absence):
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        hsm, user = cluster.hsm, await cluster.user("web", places=[0])
+        name = await generate(user)
+        await hsm.until(lambda: name in hsm.running[2].sharing.objects.by_name)
+        if absence == "stopped":
+            await hsm.stop(2)
+        else:
+            await hsm.cut(0, 2)
+            await hsm.cut(1, 2)
+        await user.delete(name)
+        await generate(user)
+        await trio.sleep(LONG_S)
+        assert traces(hsm, [name])[:2] == [{FactKind.OBJECT_DELETED}] * 2
+        await hsm.start(2) if absence == "stopped" else hsm.cuts.clear()
+        await hsm.until_all_serve()
+        await generate(user)
+        await trio.sleep(LONG_S)
+        await hsm.add("a", name="hsm-new")
+        await hsm.until_all_serve()
+        assert traces(hsm, [name]) == [set()] * 4
+
+
+async def test_a_place_is_not_used_again_after_a_restart(tmp_path):
+    async with application_cluster(tmp_path) as cluster:
+        hsm, user = cluster.hsm, await cluster.user("web")
+        await user.delete(await generate(user))
+        await trio.sleep(LONG_S)
+        last = hsm.running[0].sharing.store.last_place
+        await hsm.stop(0)
+        await hsm.start(0)
+        assert hsm.running[0].sharing.store.last_place >= last
