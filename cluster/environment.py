@@ -655,6 +655,9 @@ class ObjectTooLarge(Exception):
 class ObjectStoreFailed(Exception):
     """The store rejected a request, timed out or is unreachable. The message says which, and contains no secrets."""
 
+    is_denied = False
+    """Whether the credentials lack the permission."""
+
 
 class ObjectStoreUnfit(Exception):
     """The store is misconfigured, so retrying won't help. The message names the package or setting that is needed."""

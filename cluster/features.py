@@ -132,6 +132,7 @@ NODE_LISTS: Final = Feature(7)
 ACCOUNTS: Final = Feature(7)
 AUDIT_SCOPE: Final = Feature(7)
 GRANT_ORIGINS: Final = Feature(7)
+FINISHED_DAYS: Final = Feature(7)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

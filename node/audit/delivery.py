@@ -23,7 +23,7 @@ from itertools import groupby
 from math import inf
 from operator import attrgetter, itemgetter
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 import structlog
@@ -37,7 +37,11 @@ from keycluster.node.audit import packing
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment, records_in, segment_name
 from keycluster.node.audit.packing import ChainHead, PackedFile, PackedSummary, PackRequest, PackResult
 from keycluster.node.audit.spool import Spool
-from keycluster.node.audit.summaries.layout import file_summary_name
+from keycluster.node.audit.summaries.late_files import late_among
+from keycluster.node.audit.summaries.layout import file_summary_name, late_mark_name
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 EVERY_S: Final = 300.0
 """Default delivery interval, about the same as CloudTrail's."""
@@ -54,7 +58,7 @@ BEHIND_LOOK_S: Final = 0.5
 STORE_S_MAX: Final = 120.0
 """Timeout for uploading one file, regardless of the store's own timeouts."""
 ANNOUNCE_S_MAX: Final = 60.0
-FILES_AT_ONCE: Final = 4
+FILES_AT_ONCE: Final = 8
 NAMES_MAX: Final = 4
 """Number of names to try for a file. A store that reports all of them as taken is broken."""
 
@@ -391,31 +395,28 @@ class Delivery:
         return answer
 
     async def _store_files(self, files: Sequence[PackedFile]) -> list[PackedFile]:
-        """Uploads the files, a few concurrently. Starts no more after a failure."""
-        left, stored, failures = iter(files), list[PackedFile](), list[ObjectStoreFailed]()
+        """Uploads the files, and marks those whose day is closed (`summaries/late_files.py`)."""
+        # Marking first isn't needed for the protocol, but covers a node that is lost for good just after an upload.
+        marked = await self._mark_late([file.name for file in files])
+        stored = sorted(await _upload_each(files, self._store_file), key=attrgetter("name"))
+        await self._mark_late([file.name for file in stored if file.name not in marked])
+        return stored
 
-        async def store_some() -> None:
-            for file in left:
-                try:
-                    stored.append(await self._store_file(file))
-                except ObjectStoreFailed as failure:
-                    failures.append(failure)
-                if failures:
-                    return
+    async def _mark_late(self, names: Sequence[str]) -> set[str]:
+        async def mark(name: str) -> None:
+            with suppress(ObjectTaken):
+                await _in_time(partial(self._store.create, late_mark_name(name), b""))
 
-        async with trio.open_nursery() as nursery:
-            for _ in range(FILES_AT_ONCE):
-                nursery.start_soon(store_some)
-        if failures:
-            raise failures[0]
-        return sorted(stored, key=attrgetter("name"))
+        late = await _in_time(partial(late_among, self._store, names))
+        await _upload_each(late, mark)
+        return set(late)
 
     async def _store_file(self, file: PackedFile) -> PackedFile:
         """Uploads a file, renaming it if its name is taken. Returns it with its final name."""
         for attempt in range(NAMES_MAX):
             named = packing.renamed(file, attempt)
             try:
-                await self._put(named)
+                await _in_time(partial(self._store.create, named.name, named.content))
             except ObjectTaken:
                 log.warning(
                     "renaming an audit file, because its name is taken", store=str(self._store), name=named.name
@@ -424,17 +425,38 @@ class Delivery:
                 return named
         raise ObjectStoreFailed(f"other objects already have the names of new files, such as {file.name}")
 
-    async def _put(self, file: PackedFile) -> None:
-        with trio.move_on_after(STORE_S_MAX):
-            await self._store.create(file.name, file.content)
-            return
-        raise ObjectStoreFailed(f"no response within {STORE_S_MAX:.0f} s")
-
     async def _tell(self, files: Sequence[PackedFile]) -> None:
         with trio.move_on_after(ANNOUNCE_S_MAX):
             await self._announce(files)
             return
         raise _SegmentBlocked(f"they couldn't be announced to the region within {ANNOUNCE_S_MAX:.0f} s")
+
+
+async def _upload_each(items: Sequence[T], upload: Callable[[T], Awaitable[R]]) -> list[R]:
+    """Runs a few uploads concurrently, and starts no more after a failure. The results are in any order."""
+    left, results, failures = iter(items), list[R](), list[ObjectStoreFailed]()
+
+    async def upload_some() -> None:
+        for item in left:
+            try:
+                results.append(await upload(item))
+            except ObjectStoreFailed as failure:
+                failures.append(failure)
+            if failures:
+                return
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(min(FILES_AT_ONCE, len(items))):
+            nursery.start_soon(upload_some)
+    if failures:
+        raise failures[0]
+    return results
+
+
+async def _in_time(request: Callable[[], Awaitable[T]]) -> T:
+    with trio.move_on_after(STORE_S_MAX):
+        return await request()
+    raise ObjectStoreFailed(f"no response within {STORE_S_MAX:.0f} s")
 
 
 def _encode_heads(heads: _Heads) -> bytes:

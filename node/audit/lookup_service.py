@@ -39,6 +39,7 @@ from keycluster.node.audit.lookup_messages import (
     CountUsage,
     Failed,
     Finished,
+    MergeStep,
     MergeTask,
     Progress,
     Reply,
@@ -50,6 +51,7 @@ from keycluster.node.audit.lookup_messages import (
     Verify,
 )
 from keycluster.node.audit.stores import OBJECTS_FOLDER, left_behind
+from keycluster.node.audit.summaries.merge_schedule import DAY_HOURS
 from keycluster.node.concurrency.actors import PendingReply
 from keycluster.node.config import NodeConfig
 
@@ -163,17 +165,33 @@ class TrailLookup:
             async for question, report in self._due_reports:
                 nursery.start_soon(self._refresh, question, report)
 
-    async def merge_summaries(self, day: int, until_hour: int) -> str | None:
-        """Implements `merge_schedule.Merge`. The process takes a report's turn, and so its share of the memory."""
-        task = MergeTask(self._config.region, self._place(), day, until_hour, self._limits.process_bytes)
+    async def merge_summaries(self, day: int, until_hour: int, *, may_close: bool = False) -> str | None:
+        """Implements `merge_schedule.Merge`. `may_close` says that all nodes mark their late files.
+
+        The process takes a report's turn, and so its share of the memory. It gives way to a waiting report after any
+        account, and another one continues from there.
+        """
+        config, failure = self._config, ""
+        # A node's own directory may later be copied into a shared store, where its files wouldn't be the whole day's.
+        closes = may_close and until_hour == DAY_HOURS and config.audit.objects is not None
+        task = MergeTask(config.region, self._place(), day, until_hour, self._limits.process_bytes, closes, config.node)
         try:
-            async with self._report_slots, self._helper(MERGE_HELPER) as helper:
-                with trio.move_on_after(REPORT_S_MAX):
-                    await helper.send(msgspec.msgpack.encode(task))
-                    return (await helper.receive()).decode() or None
-        except HelperFailed as failure:
-            return str(failure)
-        return f"a day takes more than {REPORT_S_MAX / 60:.0f} minutes"
+            while True:
+                async with self._report_slots, self._helper(MERGE_HELPER) as helper:
+                    with trio.fail_after(REPORT_S_MAX) as limit:
+                        await helper.send(msgspec.msgpack.encode(task))
+                        while True:
+                            step = msgspec.msgpack.decode(await helper.receive(), type=MergeStep)
+                            failure, limit.relative_deadline = step.failure or failure, REPORT_S_MAX
+                            if not step.account:
+                                return failure or None
+                            if self._report_slots.statistics().tasks_waiting:
+                                task = replace(task, after=step.account)
+                                break
+        except HelperFailed as error:
+            return str(error)
+        except trio.TooSlowError:
+            return f"an account's day takes more than {REPORT_S_MAX / 60:.0f} minutes"
 
     def _place(self) -> bytes | Bucket:
         store = self._config.audit.objects or self._config.data / OBJECTS_FOLDER

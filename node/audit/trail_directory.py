@@ -13,13 +13,16 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from keycluster.cluster.environment import Disk
-from keycluster.node.audit.summaries.layout import OF_DAYS, OF_FILES, SUMMARIES
+from keycluster.node.audit.summaries.layout import MARKS, OF_DAYS, OF_FILES, SUMMARIES
 from keycluster.node.object_stores.directory_store import METADATA_SUFFIX
 
 TRAIL: Final = "AWSLogs"
 BLOCK_BYTES: Final = 4096
 """The unit in which files take space. A file system's own figure is no better: NFS reports its transfer size."""
-_KINDS: Final = ((SUMMARIES, OF_FILES), (SUMMARIES, OF_DAYS), (TRAIL, "CloudTrail"), (TRAIL, "CloudTrail-Digest"))
+_KINDS: Final = (
+    *((SUMMARIES, kind) for kind in (OF_FILES, OF_DAYS, MARKS)),
+    *((TRAIL, kind) for kind in ("CloudTrail", "CloudTrail-Digest")),
+)
 _ACCOUNT: Final = re.compile(r"[0-9]{12}", re.ASCII)
 _YEAR: Final = re.compile(r"[0-9]{4}", re.ASCII)
 _MONTH_OR_DAY: Final = re.compile(r"[0-9]{2}", re.ASCII)
@@ -30,11 +33,11 @@ _FILE: Final = re.compile(
 )
 """Matches a log file or digest, its metadata, or a temporary file left by a crash. The group is the minute."""
 _SUMMARY: Final = re.compile(
-    r"(?:([0-9]{8}T[0-9]{4})Z_[A-Z2-7]{16}|[0-9]{6}_[0-9a-f]{16}_[0-9](?:_[a-z]+_[0-9a-f]{16})?)\.jsonl\.gz"
-    r"(?:\.[0-9a-f]{16}\.new)?",
+    r"(?:([0-9]{8}T[0-9]{4})Z_[A-Z2-7]{16}|[0-9]{6}_[0-9a-f]{16}_[0-9](?:_[a-z]+_[0-9a-f]{16})?)"
+    r"\.(?:jsonl\.gz|finished|late)(?:\.[0-9a-f]{16}\.new)?",
     re.ASCII,
 )
-"""Like `_FILE`, for summaries. A day summary has no minute."""
+"""Like `_FILE`, for summaries and marks. A day summary and its mark have no minute, so they are deleted first."""
 
 
 @dataclass(frozen=True, slots=True)

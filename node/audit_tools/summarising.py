@@ -9,20 +9,24 @@ from itertools import groupby
 from typing import Final
 
 from keycluster.cluster.environment import ObjectTaken
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit.summaries import builder, layout
 from keycluster.node.audit.summaries.builder import DaySummaryBuilder, FileSummaryBuilder
 from keycluster.node.audit.summaries.content import Section, checksum, encode_summary
 from keycluster.node.audit.summaries.layout import base_name, folder_of
-from keycluster.node.audit_tools.reading.files import DamagedFile, Reporter, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.account_files import AccountFiles
+from keycluster.node.audit_tools.reading.files import DATED, DamagedFile, Reporter, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.sources import RECORDS, FileTooLarge, Source, Span, spans_of
 from keycluster.node.audit_tools.reading.summaries import (
     UNUSABLE,
     StoredSummary,
+    Summary,
     SummaryReader,
     add_records,
     day_number,
     day_summaries,
 )
+from keycluster.node.audit_tools.reading.trail_days import trails_in
 
 APART_BYTES: Final = 32 << 10
 """A day summary's sections of at least this size are objects of their own."""
@@ -48,11 +52,30 @@ class Silent:
         pass
 
 
-def days_of(source: Source, *, first: date | None, last: date | None, region: str = "") -> Iterator[list[TrailFile]]:
+def close_day(source: Source, region: str, day: date) -> None:
+    """Has nodes mark the day's further files as late. Nodes of 0.6.0 don't, so the region must have version 7."""
+    _create(source, layout.closure_name(AccountFiles(source, region, REGION_ACCOUNT).day_folder(day)), b"")
+
+
+def close_past(source: Source, *, first: date | None, last: date | None) -> set[str]:
+    """Closes the days before each region's last closed one, which proves its version. Returns all closures' names."""
+    closed = set(source.names([Span(layout.CLOSURES)]))
+    newest = {folder_of(name): name for name in sorted(closed)}
+    for trail in trails_in([source]) if closed else ():
+        for folder in trail.day_folders(first or DATED.date(), last or date.max):
+            if (name := layout.closure_name(folder)) not in closed and name < newest.get(folder_of(name), ""):
+                _create(source, name, b"")
+                closed.add(name)
+    return closed
+
+
+def days_of(source: Source, *, first: date | None, last: date | None) -> Iterator[list[TrailFile]]:
     """Yields the log files of each account, region and day in turn. Raises OSError."""
-    spans = [
-        span for span in spans_of(source, RECORDS, first=first, last=last) if region in ("", span.prefix.split("/")[3])
-    ]
+    return days_in(source, spans_of(source, RECORDS, first=first, last=last))
+
+
+def days_in(source: Source, spans: Sequence[Span]) -> Iterator[list[TrailFile]]:
+    """Like `days_of`, for these spans of log files."""
     names = (name for name in source.names(spans) if layout.day_prefix(name) == layout.day_prefix_in(folder_of(name)))
     files = (TrailFile(source, name, newest) for name in names if (newest := newest_in(name)))
     return (list(day) for _, day in groupby(files, lambda file: folder_of(file.name)))
@@ -104,13 +127,21 @@ class Summariser:
         attempt = int(attempts[0].removesuffix(layout.SUFFIX)[-1]) + 1 if attempts else 0
         if covered >= len(files) or attempt >= ATTEMPTS_MAX:
             return
-        header, sections = merged(files, self._reporter, memory_bytes=self._memory_bytes).finish()
+        header, sections = merged(files, self._reporter, memory_bytes=self._memory_bytes, extends=True).finish()
         if len(header.files) > covered:
             name = f"{layout.day_summary_prefix([file.name for file in files])}{attempt}{layout.SUFFIX}"
             for section, content in sections.items():  # First, so that a reader who finds the summary finds these.
                 if len(content) >= APART_BYTES:
                     _create(source, layout.section_name(name, section, checksum(content)), content)
             self.written.days += _create(source, name, encode_summary(header, sections, apart_from=APART_BYTES))
+
+    def finish_day(self, files: Sequence[TrailFile]) -> None:
+        """Marks the day's summary as finished, if it covers all the files, listed after the day was closed."""
+        source = files[0].source
+        for name in _attempts(files)[:1]:
+            mark = layout.finished_mark_name(name)
+            if mark not in source.names([Span(folder_of(mark))]) and _covered_by(source, name) == len(files):
+                _create(source, mark, b"")
 
 
 def merged(
@@ -119,14 +150,24 @@ def merged(
     *,
     memory_bytes: float,
     trusts: Callable[[TrailFile], bool] = lambda _file: True,
+    extends: bool = False,
 ) -> DaySummaryBuilder:
-    """Merges the file summaries that the caller `trusts`, and scans the other files. Unreadable files are left out."""
+    """Merges the file summaries that the caller `trusts`, and scans the other files. Unreadable files are left out.
+
+    With `extends`, it starts from the day's fullest summary, so that a day's merges together read each file once.
+    """
     reader, building, covered = SummaryReader(set(Section), reporter), DaySummaryBuilder(), set[str]()
-    for summary in reader.of_files(list(filter(trusts, files))):
+
+    def stored() -> Iterator[Summary]:
+        yield from reader.of_day(files if extends else ())
+        yield from reader.of_files([file for file in files if file.name not in covered and trusts(file)])
+
+    for summary in stored():
         building.add(summary.header, summary.reads, summary.minutes, summary.kept)
         covered.update(summary.names)
         if building.memory > memory_bytes:
             return building
+    files[0].source.expect([file.name for file in files if file.name not in covered])
     for file in files:
         if file.name not in covered and building.memory <= memory_bytes:
             reporter.reads(file)

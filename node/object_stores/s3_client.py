@@ -108,6 +108,7 @@ class RequestRefused(ObjectStoreFailed):
     def __init__(self, reason: str, status: int) -> None:
         super().__init__(reason)
         self.status = status
+        self.is_denied = status == HTTPStatus.FORBIDDEN
         self.is_transient = status == HTTPStatus.REQUEST_TIMEOUT or status >= HTTPStatus.TOO_MANY_REQUESTS
 
 

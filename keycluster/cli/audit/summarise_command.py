@@ -31,7 +31,8 @@ def add_to(audit: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None
 
 
 def _summarise(options: argparse.Namespace, output: Output) -> int:
-    from keycluster.node.audit_tools.summarising import Summariser, days_of
+    from keycluster.node.audit.summaries.layout import closure_name, folder_of
+    from keycluster.node.audit_tools.summarising import Summariser, close_past, days_of
 
     first, last = (moment and moment.astimezone(UTC).date() for moment in (options.since, options.until))
     if first and last and first > last:
@@ -42,11 +43,14 @@ def _summarise(options: argparse.Namespace, output: Output) -> int:
         try:
             for source in sources:
                 _check_owner(source)
+                closed = close_past(source, first=first, last=last)
                 for files in days_of(source, first=first, last=last):
                     count += len(files)
                     summariser.summarise_files(files)
                     if files[0].newest.date() < today:
                         summariser.merge_day(files)
+                        if closure_name(folder_of(files[0].name)) in closed:
+                            summariser.finish_day(files)
         except OSError as error:
             raise CommandFailed(
                 reason(error), hint="the summaries so far are stored: run it again to continue"

@@ -4,6 +4,7 @@
 - `content`: their format
 - `positions`: the hash chain positions that a summary covers
 - `builder`: summarises records, and merges summaries
+- `late_files`: how a file is found that arrives after its day is finished
 - `uploads`, `merge_schedule`: a node's background work
 
 `audit_tools/reading/summaries.py` reads them.

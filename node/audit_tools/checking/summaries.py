@@ -20,6 +20,7 @@ from keycluster.node.audit.summaries.layout import base_name, folder_of
 from keycluster.node.audit_tools.checking.report import Finding
 from keycluster.node.audit_tools.reading.events import split_records
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.finished_days import FinishedDays
 from keycluster.node.audit_tools.reading.sources import Source, Span
 from keycluster.node.audit_tools.reading.summaries import (
     UNUSABLE,
@@ -33,6 +34,7 @@ from keycluster.node.audit_tools.reading.summaries import (
 from keycluster.node.audit_tools.summarising import Silent, merged
 
 CONTRADICTS: Final = "contradicts the records that it summarises: use --no-summaries until it is deleted"
+MISLISTS: Final = "names other log files than its day has: use --no-summaries until it is deleted"
 
 
 class SummaryCheck:
@@ -66,14 +68,25 @@ class SummaryCheck:
     def finish(self) -> list[Finding]:
         """Checks the summaries of every day of which a log file was read, and returns all findings. Raises OSError.
 
-        No reader uses a summary that names a missing file, as one does after the first files of its day have expired.
+        No reader uses a summary that names a missing file, as one does after the first files of its day have expired,
+        unless it is a finished day's.
         """
         for read in by_folder(self._confirmed):
             source, folder = read[0].source, folder_of(read[0].name)
+            self._check_finished(source, folder, {file.name for file in read})
             for name, stored in _day_summaries(source, folder):
                 if stored.names.issubset(source.names([Span(folder)])):
                     self._check_day(source, name, stored)
         return self._findings
+
+    def _check_finished(self, source: Source, folder: str, read: set[str]) -> None:
+        """Checks the names that readers take instead of listing the day.
+
+        A late file may arrive meanwhile. So the files were `read` before the marks, and are listed again after them.
+        """
+        finished = FinishedDays(source, "/".join(folder.split("/")[:4]) + "/")
+        if (stored := finished.summary(folder)) and not read <= stored.names <= set(source.names([Span(folder)])):
+            self._findings.append(Finding(finished.summary_name(folder) or folder, MISLISTS))
 
     def _check_day(self, source: Source, name: str, stored: StoredSummary) -> None:
         """Takes the day's files outside the verified period from their file summaries, which other periods verify.

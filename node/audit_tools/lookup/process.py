@@ -144,7 +144,9 @@ class Worker:
 
     def _search(self, task: Task, search: Search) -> Reply:
         kind = OperatorFiles if search.adds_custody and search.account != REGION_ACCOUNT else AccountFiles
-        files = kind(self._open(task.store), task.region, search.account)
+        files = kind(
+            self._open(task.store), task.region, search.account, uses_summaries=not search.request.no_summaries
+        )
         try:
             return search_page(files, self._caches, search, seconds=task.seconds)
         except TrailChanged:

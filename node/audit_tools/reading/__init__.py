@@ -4,6 +4,7 @@
 - `buckets`: the implementation for buckets
 - `files`: lists and decompresses files; `parts` divides large ones
 - `account_files`: lists an account's files for one page of a search; `trail_days` lists many days in one go
+- `finished_days`: spares both the listing of a day that is finished
 - `events`: the record fields that are searched and counted
 - `catalogue`, `filters`: event names, and parsers for search filters
 - `iam_resources`, `attributes`: the IAM resources that a record names, and CloudTrail's lookup attributes

@@ -9,6 +9,7 @@ from typing import Final
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit.summaries.layout import day_prefix_in
 from keycluster.node.audit_tools.reading.files import DATED, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.finished_days import FinishedDays
 from keycluster.node.audit_tools.reading.sources import RECORDS, ROOT, Source, Span
 
 _OF_REGION: Final = "@"
@@ -18,12 +19,14 @@ _OF_REGION: Final = "@"
 class AccountFiles:
     """One account's files in one region. A name's *tail*, `MINUTE_MARK.json.gz`, identifies and orders it."""
 
-    def __init__(self, source: Source, region: str, account: str) -> None:
+    def __init__(self, source: Source, region: str, account: str, *, uses_summaries: bool = False) -> None:
+        """With `uses_summaries`, finished days aren't listed."""
         self.source = source
         self.region = region
         self.account = account
         self.folder = f"{ROOT}{account}/{RECORDS}/{region}/"
         self._start = f"{account}_{RECORDS}_{region}_"
+        self.finished = FinishedDays(source, self.folder) if uses_summaries else None
 
     def named(self, tail: str) -> TrailFile | None:
         name = f"{self.folder}{tail[:4]}/{tail[4:6]}/{tail[6:8]}/{self._start}{tail}"
@@ -35,8 +38,11 @@ class AccountFiles:
 
     def by_day(self, first: date, last: date) -> Iterator[list[TrailFile]]:
         """Yields each day's files. Days and files are in descending order, and listed on demand. Raises OSError."""
-        folders = self._days(self.folder, 3, self.day_folder(first), self.day_folder(last))
-        return (self.files_of(self._names_in(folder)) for folder in folders)
+        return (self._files_in(folder)[::-1] for folder in self.day_folders(first, last))
+
+    def day_folders(self, first: date, last: date) -> Iterator[str]:
+        """Yields the days' directories in descending order. Raises OSError."""
+        return self._days(self.folder, 3, self.day_folder(first), self.day_folder(last))
 
     def files_of(self, names: Iterable[str]) -> list[TrailFile]:
         return [TrailFile(self.source, name, newest) for name in names if (newest := newest_in(name))]
@@ -44,9 +50,11 @@ class AccountFiles:
     def day_folder(self, day: date) -> str:
         return f"{self.folder}{day.isoformat().replace('-', '/')}/"
 
-    def _names_in(self, folder: str) -> list[str]:
+    def _files_in(self, folder: str) -> list[TrailFile]:
+        if self.finished is not None and (summary := self.finished.summary(folder)) is not None:
+            return summary.files()
         start = folder + day_prefix_in(folder)
-        return [name for name in self.source.names([Span(folder)]) if name.startswith(start)][::-1]
+        return self.files_of(name for name in self.source.names([Span(folder)]) if name.startswith(start))
 
     def start(self) -> datetime | None:
         """Returns the start of the first day with files, if there is one. Raises OSError."""
@@ -65,9 +73,9 @@ class AccountFiles:
 class OperatorFiles(AccountFiles):
     """An operator's account's files, merged with the region's. `folder` and `start` cover only the account."""
 
-    def __init__(self, source: Source, region: str, account: str) -> None:
-        super().__init__(source, region, account)
-        self._regions = AccountFiles(source, region, REGION_ACCOUNT)
+    def __init__(self, source: Source, region: str, account: str, *, uses_summaries: bool = False) -> None:
+        super().__init__(source, region, account, uses_summaries=uses_summaries)
+        self._regions = AccountFiles(source, region, REGION_ACCOUNT, uses_summaries=uses_summaries)
 
     def named(self, tail: str) -> TrailFile | None:
         return self._regions.named(tail.removesuffix(_OF_REGION)) if tail.endswith(_OF_REGION) else super().named(tail)

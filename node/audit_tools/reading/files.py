@@ -9,7 +9,7 @@ and most files needn't be opened.
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from io import BytesIO
@@ -63,6 +63,8 @@ class TrailFile:
     name: str
     newest: datetime
     """Upper bound for the times of its records."""
+    named_by: tuple[str, bytes] | None = field(default=None, compare=False, repr=False)
+    """The name and content of its day's summary, if the day is finished and so wasn't listed."""
 
     @property
     def oldest(self) -> datetime:

@@ -168,11 +168,13 @@ class Summary:
 class StoredSummary:
     """A summary's object, of which only the header is decoded. The constructor and the methods raise `UNUSABLE`."""
 
-    def __init__(self, source: Source, name: str) -> None:
+    def __init__(self, source: Source, name: str, content: bytes | None = None) -> None:
+        """`content` is the object's, if it has been read already."""
         self._source = source
         self._name = name
         self._folder = layout.log_folder_of(name)
-        self.header, self._sections = decode_summary(source.read(name, OBJECT_BYTES_MAX))
+        self._content = source.read(name, OBJECT_BYTES_MAX) if content is None else content
+        self.header, self._sections = decode_summary(self._content)
         self.names = {self._folder + file.name for file in self.header.files}
         """The full names of its log files."""
         # `audit verify` reads only the day's log files. A forgery that named any other object would escape it.
@@ -182,6 +184,11 @@ class StoredSummary:
             pattern.fullmatch(one.name) for one in self.header.files
         ):
             raise DamagedSummary("it isn't about its day's log files")
+
+    def files(self) -> list[TrailFile]:
+        """Returns its log files, oldest first. A `SummaryReader` that is given them doesn't read this object again."""
+        source, named_by = self._source, (self._name, self._content)
+        return [TrailFile(source, name, newest, named_by) for name in sorted(self.names) if (newest := newest_in(name))]
 
     def load(self, sections: Collection[Section] = frozenset(Section), rows: RowPrefilter | None = None) -> Summary:
         loaded = {section: self.content(section) for section in self.header.sections if section in sections}
@@ -251,7 +258,7 @@ class SummaryReader:
         """Yields the same days, and prefetches their day summaries for `of_day`. Years take thousands of requests."""
         for some in batched(days, DAYS_AHEAD):
             # One directory a day is all that an account has in one source. `of_day` lists any other by itself.
-            firsts = [day[0] for day in some if day and self._uses_stored]
+            firsts = [day[0] for day in some if day and self._uses_stored and day[0].named_by is None]
             self._listed.clear()
             for source in {file.source for file in firsts}:
                 folders = dict.fromkeys(folder_of(file.name) for file in firsts if file.source == source)
@@ -265,7 +272,10 @@ class SummaryReader:
         """Yields the usable day summary that covers most of these files, if any. They must be in one directory."""
         if files and self._uses_stored:
             source, by_name = files[0].source, {file.name: file for file in files}
-            folder = folder_of(files[0].name)
+            folder, named_by = folder_of(files[0].name), files[0].named_by
+            if named_by is not None and (summary := self._claim(source, named_by[0], by_name, named_by[1])):
+                yield summary
+                return
             if (names := self._listed.get((source, folder))) is None:
                 with suppress(OSError):
                     names = day_summaries(source, folder).get(folder)
@@ -283,11 +293,13 @@ class SummaryReader:
                 if (summary := self._claim(source, name, {file.name: file})) is not None:
                     yield summary
 
-    def _claim(self, source: Source, name: str, files: Mapping[str, TrailFile]) -> Summary | None:
+    def _claim(
+        self, source: Source, name: str, files: Mapping[str, TrailFile], content: bytes | None = None
+    ) -> Summary | None:
         if not self._uses_stored:
             return None
         try:
-            stored, sections = StoredSummary(source, name), self._sections
+            stored, sections = StoredSummary(source, name, content), self._sections
             counted = self.counted[layout.day_prefix(stored.header.files[0].name)]
             if not stored.names <= files.keys() or counted.overlaps(stored.header.chains):
                 return None

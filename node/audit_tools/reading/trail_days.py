@@ -13,21 +13,24 @@ from operator import attrgetter, itemgetter
 from typing import Final
 
 from keycluster.node.audit_tools.reading.account_files import AccountFiles
-from keycluster.node.audit_tools.reading.files import ALWAYS, FILE_SPAN, Period, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.files import ALWAYS, FILE_SPAN, Period, TrailFile, batched, newest_in
+from keycluster.node.audit_tools.reading.finished_days import FinishedDays, finished_summaries
 from keycluster.node.audit_tools.reading.sources import RECORDS, Source, Span, spans_of
 
+FOLDERS_AHEAD: Final = 16
+"""Days' directories that are listed together, or whose finished summaries are read together."""
 _DEPTH: Final = 3
 """The levels of directories below a region's: year, month and day."""
 _DATE_PATH: Final = re.compile(r"\d{4}/(?:\d\d/){0,2}", re.ASCII)
 """Matches those directories. Any other may have strays of any day."""
 
 
-def trails_in(sources: Sequence[Source], *, account: str = "") -> Iterator[AccountFiles]:
+def trails_in(sources: Sequence[Source], *, account: str = "", uses_summaries: bool = False) -> Iterator[AccountFiles]:
     """Yields the files of each source, account and region. Raises OSError."""
     for source in sources:
         for span in spans_of(source, RECORDS, account=account):
             _, its_account, _, region, _ = span.prefix.split("/")
-            yield AccountFiles(source, region, its_account)
+            yield AccountFiles(source, region, its_account, uses_summaries=uses_summaries)
 
 
 class TrailDays:
@@ -42,6 +45,7 @@ class TrailDays:
         self._period = period
         self._first, self._last = period.begin.date(), (min(period.end, ALWAYS.end - FILE_SPAN) + FILE_SPAN).date()
         self._folders = defaultdict[Source, dict[date, list[str]]](dict)
+        self._finished = defaultdict[Source, dict[str, FinishedDays]](dict)
         self._strays = defaultdict[date, list[TrailFile]](list)
         for trail in trails:
             self._find_days(trail)
@@ -65,6 +69,8 @@ class TrailDays:
                 strays += trail.source.names([Span(folder)])
             else:
                 self._folders[trail.source].setdefault(day, []).append(folder)
+                if trail.finished is not None:
+                    self._finished[trail.source][folder] = trail.finished
                 self.trails.add(trail)
         for file in trail.files_of(strays):
             if file.may_have(self._period):
@@ -85,16 +91,18 @@ class TrailDays:
     def _list(self, source: Source, days: Sequence[date]) -> Iterator[tuple[int, list[TrailFile]]]:
         """Yields the files of each of the days' directories, with the day's index."""
         places = {one: place for place, day in enumerate(days) for one in self._folders[source].get(day, ())}
-        folders, folder, files = iter(places), None, list[TrailFile]()
-        for name in source.names([Span(one) for one in places]):
-            while folder is None or not name.startswith(folder):
-                if folder is not None:
-                    yield places[folder], files
-                folder, files = next(folders), []
-            if newest := newest_in(name):
-                files.append(TrailFile(source, name, newest))
-        if folder is not None:
-            yield places[folder], files
+        finished = self._finished[source]
+        for folders in batched(places, FOLDERS_AHEAD):
+            summaries = dict(finished_summaries({one: finished[one] for one in folders if one in finished}))
+            listed = {one: list[TrailFile]() for one in folders if one not in summaries}
+            left, folder = iter(listed), None
+            for name in source.names([Span(one) for one in listed]):
+                while folder is None or not name.startswith(folder):
+                    folder = next(left)
+                if newest := newest_in(name):
+                    listed[folder].append(TrailFile(source, name, newest))
+            for one in folders:
+                yield places[one], summaries.pop(one).files() if one in summaries else listed.pop(one)
 
     def files(self, *, newest_first: bool) -> Iterator[TrailFile]:
         for _, files in self.by_day(sorted(self.days, reverse=newest_first)):

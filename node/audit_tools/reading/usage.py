@@ -212,7 +212,7 @@ def _recorded_gaps(trail: BilledTrail, regions: Sequence[str], *, since: datetim
     for region in regions or [""]:
         yield from removal_gaps(trail.sources, [trail.account], region)
         yield from absent_nodes(trail.sources, region)
-    own = [AccountFiles(source, region, REGION_ACCOUNT) for source in trail.sources for region in regions]
+    own = [one for region in regions for one in _files_of(trail, REGION_ACCOUNT, region)]
     files = TrailDays(own, Period(since, ALWAYS.end)).files(newest_first=False)
     yield from recorded_gaps(files, trail.reporter, uses_summaries=trail.uses_summaries)
 
@@ -245,8 +245,8 @@ def _begins_late(oldest: datetime, month: Month, keys: Iterable[KeyHours]) -> bo
     )
 
 
-def _dated_days(sources: Sequence[Source], account: str, region: str) -> TrailDays:
-    return TrailDays([AccountFiles(source, region, account) for source in sources], Period(DATED, ALWAYS.end))
+def _files_of(trail: BilledTrail, account: str, region: str) -> list[AccountFiles]:
+    return [AccountFiles(source, region, account, uses_summaries=trail.uses_summaries) for source in trail.sources]
 
 
 class _RegionReader:
@@ -256,8 +256,8 @@ class _RegionReader:
         self._trail = trail
         self._region = region
         self._seen = ScratchSeenEvents(scratch, f"calls in {region}")
-        self._own = _dated_days(trail.sources, trail.account, region)
-        self._regions = _dated_days(trail.sources, REGION_ACCOUNT, region)
+        self._own = TrailDays(_files_of(trail, trail.account, region), Period(DATED, ALWAYS.end))
+        self._regions = TrailDays(_files_of(trail, REGION_ACCOUNT, region), Period(DATED, ALWAYS.end))
         self._reader = partial(SummaryReader, reporter=trail.reporter, uses_stored=trail.uses_summaries)
         self.keys = KeyRecords(trail.account, region, scratch, self._read_inventory)
         first = self._own.first_file(newest_first=False)

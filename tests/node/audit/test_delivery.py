@@ -475,10 +475,10 @@ async def test_every_wait_ends(
     class Hanging:
         warning = None
 
-        async def run(self, *_question: Any) -> None:
+        async def run(self, *_question: Any, **_options: Any) -> None:
             await trio.sleep_forever()
 
-        create = run_when_idle = __call__ = run
+        create = read = run_when_idle = __call__ = run
 
     disk = CrashDisk(1)
     await nursery.start((life := Life(disk, "a", **{hangs: Hanging()})).spool.run)

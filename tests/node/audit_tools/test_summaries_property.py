@@ -23,7 +23,7 @@ from keycluster.node.audit import key_inventory
 from keycluster.node.audit.lookup_messages import Search, SearchPage, Task
 from keycluster.node.audit_tools import summarising
 from keycluster.node.audit_tools.checking.files import TrailFiles
-from keycluster.node.audit_tools.checking.summaries import CONTRADICTS
+from keycluster.node.audit_tools.checking.summaries import CONTRADICTS, MISLISTS
 from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.lookup.process import Worker
 from keycluster.node.audit_tools.reading.lifecycles import Month
@@ -98,10 +98,15 @@ def bill_of(usage):
     return calls, {one.key.key_id: one.hours for one in usage.keys}
 
 
+def test_the_trail_has_finished_days_and_late_files(world):
+    marks = {path.suffix for folder in world.folders for path in folder.glob("Summaries/*/marks-1/**/*.*")}
+    assert marks == {".finished", ".late"}
+
+
 def test_verification_takes_no_genuine_or_damaged_summary_for_a_forgery(world):
     for folder in world.folders:
         report = check_trail(TrailFiles([DirectorySource(folder)]), keys={}, checks_summaries=True)
-        assert [finding.file for finding in report.findings if finding.problem == CONTRADICTS] == []
+        assert [finding.file for finding in report.findings if finding.problem in (CONTRADICTS, MISLISTS)] == []
 
 
 @pytest.fixture

@@ -163,7 +163,10 @@ def test_an_interim_merge_covers_the_files_before_its_hour_if_they_are_many(trai
     deliver(trail, 121, 140)
     for files_min, objects in ((4, {"files-1": 4}), (3, {"days-1": 1, "files-1": 1})):
         monkeypatch.setattr(merge_process, "INTERIM_FILES_MIN", files_min)
-        assert merge_process.merge(MergeTask(REGION, b"", DAY, 1, 1 << 30), DirectorySource(trail)) == ""
+        assert [
+            step.failure
+            for step in merge_process.merge(MergeTask(REGION, b"", DAY, 1, 1 << 30), DirectorySource(trail))
+        ] == [""]
         assert objects_read(trail) == objects
     summarise(trail)
     assert (objects_read(trail), contradictions(trail)) == ({"days-1": 1}, [])
@@ -366,7 +369,7 @@ def test_the_command_builds_what_packing_would_have_and_names_damaged_files(trai
 
 @pytest.mark.slow
 async def test_a_node_merges_a_day_in_a_helper_process(trail):
-    config = SimpleNamespace(region=REGION, audit=SimpleNamespace(objects=trail))
+    config = SimpleNamespace(region=REGION, node="n1", audit=SimpleNamespace(objects=trail))
     lookup = TrailLookup(config, open_helper, LookupLimits(process_bytes=72 << 20), members=lambda: 1)
     (obstacle := trail / "Summaries" / ACCOUNT / "days-1").touch()
     assert "Not a directory" in await lookup.merge_summaries(DAY, 24)
@@ -378,7 +381,7 @@ async def test_a_node_merges_a_day_in_a_helper_process(trail):
 
 @pytest.mark.slow
 async def test_a_node_merges_a_day_in_a_bucket_as_in_a_directory(trail, monkeypatch):
-    config = SimpleNamespace(region=REGION, audit=SimpleNamespace(objects=Bucket("trail", "kms")))
+    config = SimpleNamespace(region=REGION, node="n1", audit=SimpleNamespace(objects=Bucket("trail", "kms")))
     lookup = TrailLookup(config, open_helper, LookupLimits(process_bytes=96 << 20), members=lambda: 1)
     without_proxies(monkeypatch)
     with moto_server("trail") as address:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import trio
 
-from keycluster.cluster.environment import ObjectTaken
+from keycluster.cluster.environment import ObjectTaken, StoredObject
 from keycluster.cluster.schema.audit.journal import load_change
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion
@@ -31,7 +31,7 @@ from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool import Spool
 from keycluster.node.audit.summaries.merge_schedule import DAY_HOURS, INTERIM_HOURS
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.summarising import Summariser, days_of
+from keycluster.node.audit_tools.summarising import Summariser, close_day, days_of
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.support.applying_context import NODE
@@ -106,7 +106,12 @@ class Node:
             self.disk.crash()
             await self.start()
 
+    async def read(self, name, **_):
+        return StoredObject(b"", {}) if (self.folder / name).exists() else None
+
     async def create(self, name, content, **_):
+        if self.world.draw.random() < 0.03:  # The upload is in flight during a merge.
+            self.world.merge(rate=0.5)
         # A store that mistakes a repeated upload for another file makes the node deliver it under a second name.
         if (self.folder / name).exists() and self.world.draw.random() < 0.5:
             raise ObjectTaken(name)
@@ -153,14 +158,14 @@ class EventfulTrail:
                     await self._take_inventory(may_fail=False)
                     self._back_up()
                 await self._busy_day(is_restored=day in restores)
-            self._merge(rate=0.7)
+            self.merge(rate=0.7)
             for node in self._nodes:
                 await node.deliver()
-            self._merge(rate=0.4)
+            self.merge(rate=0.4)
             self.nursery.cancel_scope.cancel()
 
     async def _busy_day(self, *, is_restored):
-        usual = (self._write, self._write, self._record_again, self._back_up, self._spoil_summary, self._merge)
+        usual = (self._write, self._write, self._record_again, self._back_up, self._spoil_summary, self.merge)
         steps = self.draw.choices((*usual, self._deliver, self._deliver, self._take_inventory), k=STEPS_A_DAY)
         if is_restored:
             steps[self.draw.randrange(STEPS_A_DAY)] = self._restore
@@ -268,13 +273,19 @@ class EventfulTrail:
         [node] = self.draw.choices(self._nodes, weights=(10, 10, 1))
         await node.deliver(crash_rate=0.15)
 
-    def _merge(self, rate=0.15):
-        """Merges whole days, and their first hours as an interim merge does."""
-        for folder in self.folders:
-            for of_day in days_of(DirectorySource(folder), first=None, last=None):
+    def merge(self, rate=0.15):
+        """Merges whole days, and their first hours as an interim merge does. It closes even a day that isn't over."""
+        for source in map(DirectorySource, self.folders):
+            days = sorted({files[0].newest.date() for files in days_of(source, first=None, last=None)})
+            closed = [day for day in days if self.draw.random() < rate]
+            for day in closed:
+                close_day(source, REGION, day)
+            for of_day in days_of(source, first=None, last=None):
                 for hour in (self.draw.randrange(INTERIM_HOURS, DAY_HOURS, INTERIM_HOURS), DAY_HOURS):
                     if self.draw.random() < rate and (files := [one for one in of_day if one.newest.hour < hour]):
                         Summariser(Heard()).merge_day(files)
+                if of_day[0].newest.date() in closed:
+                    Summariser(Heard()).finish_day(of_day)
 
     def _spoil_summary(self):
         paths = sorted(path for folder in self.folders for path in folder.glob("Summaries/**/*.gz"))
