@@ -133,6 +133,7 @@ ACCOUNTS: Final = Feature(7)
 AUDIT_SCOPE: Final = Feature(7)
 GRANT_ORIGINS: Final = Feature(7)
 FINISHED_DAYS: Final = Feature(7)
+AUDIT_BATCHES: Final = Feature(7)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

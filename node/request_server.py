@@ -63,7 +63,6 @@ class ServerConfig(Struct, frozen=True, array_like=True):
     aws: ListenerConfig
     lease_ns: int
     syncs_records: bool
-    deliver_seconds: int
     digest_seconds: int
     processes: int
     cache_bytes: int
@@ -83,7 +82,6 @@ class ServerConfig(Struct, frozen=True, array_like=True):
             aws=config.aws,
             lease_ns=config.timing.lease_ns,
             syncs_records=config.audit.sync,
-            deliver_seconds=config.audit.deliver_seconds,
             digest_seconds=config.audit.digest_seconds,
             processes=processes,
             cache_bytes=config.cache_bytes // processes if config.cache_bytes else CACHE_BYTES_MAX,

@@ -1,27 +1,26 @@
-"""Delivers the spool in the background: packs each closed segment into files, uploads them, then deletes the segment.
+"""Delivers the spool in the background: packs the closed segments into files, uploads them, then deletes the segments.
 
     audit/<incarnation>.heads    each account's last packed record, from which the next segment's chains continue
 
 The files are announced to the region before the segment is deleted. The region signs the announced hashes, never
 anything that it reads back from the store.
 
-A crash is safe at every step. Packing is deterministic, so at worst a file is stored twice.
+A crash is safe at every step. Packing is deterministic (`batches.py`), so at worst a file is stored twice.
 
 Failures are retried with exponential backoff. Meanwhile the spool grows, and this process keeps at most one segment in
 memory for each of the node's processes. Responses wait only for the spool, never for delivery.
 
 Packing a full segment takes a core for seconds and would delay responses, so it runs at idle priority unless delivery
-falls behind. The spools of several processes are packed in parallel, because one core couldn't keep up.
+falls behind. Several full segments are packed in parallel, because one core couldn't keep up.
 """
 
 import zlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
 from math import inf
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -34,8 +33,9 @@ from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Disk, HelperFailed, Helpers, ObjectStore, ObjectStoreFailed, ObjectTaken
 from keycluster.cluster.types import ClusterTime
 from keycluster.node.audit import packing
+from keycluster.node.audit.batches import Batch, BatchFiles, Segment, due_batches, new_batches
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment, records_in, segment_name
-from keycluster.node.audit.packing import ChainHead, PackedFile, PackedSummary, PackRequest, PackResult
+from keycluster.node.audit.packing import ChainHead, Companion, PackedFile, PackedSummary, PackRequest, PackResult
 from keycluster.node.audit.spool import Spool
 from keycluster.node.audit.summaries.late_files import late_among
 from keycluster.node.audit.summaries.layout import file_summary_name, late_mark_name
@@ -57,6 +57,8 @@ BEHIND_BYTES: Final = 64 << 20
 BEHIND_LOOK_S: Final = 0.5
 STORE_S_MAX: Final = 120.0
 """Timeout for uploading one file, regardless of the store's own timeouts."""
+CUT_S_MAX: Final = 5.0
+"""A process that takes longer to close its segment misses this delivery."""
 ANNOUNCE_S_MAX: Final = 60.0
 FILES_AT_ONCE: Final = 8
 NAMES_MAX: Final = 4
@@ -72,9 +74,6 @@ Announce = Callable[[Sequence[PackedFile]], Awaitable[None]]
 
 OnStored = Callable[[Sequence[PackedFile], Sequence[PackedSummary]], object]
 """A callback that gets stored files, and their summaries, which aren't stored yet. It can't make delivery wait."""
-
-Segment = tuple[str, int]
-"""Identifies a spool segment by the process run (incarnation) that wrote it, and its number."""
 
 log = structlog.get_logger(__name__)
 
@@ -124,17 +123,26 @@ class Delivery:
         on_stored: OnStored = lambda _files, _summaries: None,
         every_s: float = EVERY_S,
         others: Callable[[], Mapping[str, int]] = dict,
+        cut_others: Callable[[], Awaitable[None]] | None = None,
+        may_batch: Callable[[], bool] = lambda: True,
     ) -> None:
         """`folder` and `disk` are the spool's. `every_s` is the longest time that a segment stays open.
 
-        `others` returns `Spool.opened` for each of the node's other running processes, by incarnation. They close their
-        own segments.
+        `others` returns `Spool.opened` for each of the node's other running processes, by incarnation, and `cut_others`
+        has them close those segments. `may_batch` says whether the region's version allows batches.
         """
+        self._cut_others = cut_others
+        self._may_batch = may_batch
+        self._batches = BatchFiles(folder, disk)
+        self._alone: set[Segment] = set()
+        """Segments that stay outside batches: their files may have been stored, or their batch couldn't be begun."""
         self._others = others
         self._others_delivered = others()
         """The open segment of each of the node's other processes, as of the start of the last delivery attempt."""
-        self._cut_at = 0, inf
-        """The spool's open segment, and the time at which to close it."""
+        self._opened_delivered = spool.opened
+        """The same for this process."""
+        self._cut_at = inf
+        """The time at which all processes close their segments."""
         self._spool = spool
         self._region, self._node = region, node
         self._folder = folder
@@ -154,8 +162,8 @@ class Delivery:
         self._spooled_bytes = self._minimal_records = 0
         self._begins: dict[Segment, int] = {}
         """Time of the first record in the oldest segment of each process run (incarnation)."""
-        self._packed: dict[str, PackResult] = {}
-        """Packed files by segment name, cached while uploads fail, because repacking costs more than retrying."""
+        self._packed: dict[Batch, PackResult] = {}
+        """Packed files by their segments, cached while uploads fail, because repacking costs more than retrying."""
 
     def status(self) -> DeliveryStatus:
         """Returns the delivery status, which may be a few seconds old."""
@@ -167,7 +175,10 @@ class Delivery:
         """Delivers until cancelled, starting with the segments from earlier runs of this node."""
         task_status.started()
         backoff = Backoff(first_s=RETRY_FIRST_S, longest_s=RETRY_LONGEST_S)
+        self._cut_at = trio.current_time() + self._every_s
         while True:
+            if trio.current_time() >= self._cut_at:
+                await self._cut_all()
             ended, self._is_hurried = self._round_ended, self._hurry.is_set()
             self._hurry, self._round_ended = trio.Event(), trio.Event()
             try:
@@ -189,7 +200,7 @@ class Delivery:
 
         Cancelling this call doesn't stop the delivery.
         """
-        await self._spool.close_segment()
+        await self._cut_all()
         self._hurry.set()
         await self._round_ended.wait()
         return self._trouble is None
@@ -208,22 +219,25 @@ class Delivery:
         """Counts the records in all the node's spools, by reading every segment. Raises OSError."""
 
         def count(segment: Segment) -> int:
-            return records_in(self._disk.read(self._folder / segment_name(*segment)) or b"")
+            return records_in(self._disk.read(self._path(segment)) or b"")
 
         return sum([await self._disk.run(partial(count, segment)) for segment in await self._scan_spool()])
 
     async def _until_due(self) -> None:
-        """Waits until a segment is closed: by the spool when it is full, or here when it is old enough."""
-        if self._cut_at[0] != self._spool.opened:
-            self._cut_at = self._spool.opened, trio.current_time() + self._every_s
-        opened, until = self._cut_at
-        while self._spool.opened == opened and self._others() == self._others_delivered and not self._hurry.is_set():
-            left = until - trio.current_time()
-            if left <= 0:
-                self._spool.cut()
-                self._cut_at = 0, inf
+        """Waits until a segment is closed because it is full, or until it is time to close all."""
+        while (self._spool.opened, self._others()) == (self._opened_delivered, self._others_delivered):
+            if (left := self._cut_at - trio.current_time()) <= 0 or self._hurry.is_set():
                 return
             await self._look_for(min(left, LOOK_S))
+
+    async def _cut_all(self) -> None:
+        """Closes the segments of all processes at once, so that they form one batch."""
+        self._cut_at = trio.current_time() + self._every_s
+        with trio.move_on_after(CUT_S_MAX):
+            async with trio.open_nursery() as nursery:
+                if self._cut_others is not None:
+                    nursery.start_soon(self._cut_others)
+                await self._spool.close_segment()
 
     async def _look_for(self, seconds: float) -> None:
         """Waits this long or until `flush` is called, and refreshes the data for `status` meanwhile."""
@@ -241,7 +255,7 @@ class Delivery:
         Returns whether all were delivered.
         """
         async with self._turn:
-            self._others_delivered = self._others()
+            self._opened_delivered, self._others_delivered = opened, self._others()
             try:
                 trouble = await self._try_all(opened)
                 await self._disk.run(partial(self._forget_ended, {self._spool.incarnation, *self._others()}))
@@ -253,29 +267,42 @@ class Delivery:
 
     async def _try_all(self, opened: int) -> str | None:
         """Delivers the closed segments, and returns the first error or None. Starts no more after the store fails."""
-        chains = groupby(await self._scan_spool(), key=itemgetter(0))
-        left = iter([list(segments) for _, segments in chains])
+        open_ones = {**self._others(), self._spool.incarnation: opened}
+        closed = [one for one in await self._scan_spool() if one[1] < open_ones.get(one[0], inf)]
+        self._alone.intersection_update(closed)
         of_store, of_segments = list[str](), list[str]()
 
-        async def deliver_chains() -> None:
-            for segments in left:
-                for incarnation, number in segments:
-                    is_own = incarnation == self._spool.incarnation
-                    if of_store or number >= (opened if is_own else self._others().get(incarnation, inf)):
-                        break
-                    try:
-                        await self._deliver_one(incarnation, number)
-                    except ObjectStoreFailed as failure:
-                        of_store.append(f"{self._store} can't store audit records: {failure}")
-                    except (_SegmentBlocked, OSError) as failure:
-                        name = segment_name(incarnation, number)
-                        of_segments.append(f"audit records in {name} can't be delivered: {failure}")
-                        break  # Later segments continue this one's hash chains, so they must wait.
+        async def deliver_some(left: Iterator[tuple[Batch, bool]]) -> None:
+            for segments, is_batch in left:
+                if of_store:
+                    return
+                try:
+                    await self._deliver_one(segments, is_batch=is_batch)
+                except ObjectStoreFailed as failure:
+                    of_store.append(f"{self._store} can't store audit records: {failure}")
+                except (_SegmentBlocked, OSError) as failure:
+                    names = ", ".join(segment_name(*one) for one in segments)
+                    of_segments.append(f"audit records in {names} can't be delivered: {failure}")
+                    # Later segments continue these ones' hash chains, so they must wait.
+                    closed[:] = (one for one in closed if one[0] not in dict(segments))
+                else:
+                    closed[:] = (one for one in closed if one not in segments)
 
-        async with trio.open_nursery() as nursery:
-            for _ in range(self._at_once):
-                nursery.start_soon(deliver_chains)
+        while closed and not of_store and (planned := await self._plan(closed, living=open_ones.keys())):
+            async with trio.open_nursery() as nursery:
+                for left in [iter(planned)] * self._at_once:
+                    nursery.start_soon(deliver_some, left)
         return next(iter(of_store + of_segments), None)
+
+    async def _plan(self, closed: Sequence[Segment], *, living: Collection[str]) -> list[tuple[Batch, bool]]:
+        """Groups the oldest closed segment of each incarnation. Says of each group whether it is a batch."""
+        oldest = {incarnation: (incarnation, number) for incarnation, number in reversed(closed)}
+        batches, others = due_batches(await self._disk.run(self._batches.load), oldest.values())
+        new = [one for one in others if self._may_batch() and one[0] in living and one not in self._alone]
+        batches += new_batches(await self._disk.run(lambda: {one: self._disk.size(self._path(one)) for one in new}))
+        alone = [one for one in others if one not in new]
+        self._alone.update(alone)
+        return [*((batch, True) for batch in batches), *(((one,), False) for one in alone)]
 
     @property
     def _at_once(self) -> int:
@@ -303,38 +330,68 @@ class Delivery:
 
     def _begin_of(self, segment: Segment) -> int:
         """Returns the time of a segment's first record, or 0 if it is unknown."""
-        path = self._folder / segment_name(*segment)
+        path = self._path(segment)
         length = int.from_bytes(self._disk.read_at(path, 0, _FRAME_HEAD_BYTES)[_FRAME_LENGTH])
         part = next(read_segment(self._disk.read_at(path, 0, _FRAME_HEAD_BYTES + length)), None)
         # An empty frame is the spool's probe for whether its disk has recovered.
         return 0 if not part or isinstance(part, Damage) else part[0].time
 
-    async def _deliver_one(self, incarnation: str, number: int) -> None:
-        """Delivers and deletes one segment. Keeps it if `ObjectStoreFailed`, `_SegmentBlocked` or OSError is raised."""
+    async def _deliver_one(self, segments: Batch, *, is_batch: bool) -> None:
+        """Delivers and deletes segments. Keeps them if `ObjectStoreFailed`, `_SegmentBlocked` or OSError is raised."""
         run, disk = self._disk.run, self._disk
-        segment = self._folder / segment_name(incarnation, number)
-        place = self._folder / f"{incarnation}{HEADS_SUFFIX}"
-        before = _decode_heads(place, await run(partial(disk.read, place)))
-        if number > before.segment:
-            packed = self._packed.get(segment.name)
-            if packed is None:
-                content = await run(partial(self._read_synced, segment))
-                question = PackRequest(self._region, self._node, incarnation, number, content, before.heads)
-                packed = self._packed[segment.name] = await self._pack(question)
-                del content, question
-                self._packed = dict(list(self._packed.items())[-self._at_once :])
-            stored = await self._store_files(packed.log_files)
-            # A renamed file's summary would claim to cover the other file, which has the original name.
-            names = {file_summary_name(file.name) for file in stored}
-            self._on_stored(stored, [summary for summary in packed.summaries if summary.name in names])
-            await self._tell(stored)
-            await run(partial(disk.replace, place, _encode_heads(_Heads(number, packed.heads))))
-            self._packed.pop(segment.name, None)
+        before = {one: await run(partial(self._read_heads, one[0])) for one in segments}
+        if unpacked := tuple(one for one in segments if one[1] > before[one].segment):
+            # Heads are saved after the announcement. If only some were, the others are all that is left to do.
+            is_announced = unpacked != segments
+            try:
+                packed = await self._packed_files({one: before[one] for one in unpacked}, is_batch=is_batch)
+                if is_batch and not is_announced:
+                    await run(partial(self._batches.save, segments))
+            except (_SegmentBlocked, OSError):
+                self._alone.update(segments)  # One bad segment, or a full disk, must not keep all records here.
+                self._packed.pop(unpacked, None)
+                raise
+            if not is_announced:
+                stored = await self._store_files(packed.log_files)
+                # A renamed file's summary would claim to cover the other file, which has the original name.
+                names = {file_summary_name(file.name) for file in stored}
+                self._on_stored(stored, [summary for summary in packed.summaries if summary.name in names])
+                await self._tell(stored)
+            for (incarnation, number), heads in zip(unpacked, (packed.heads, *packed.companions_heads), strict=True):
+                await run(partial(disk.replace, self._heads_path(incarnation), _encode_heads(_Heads(number, heads))))
+            self._packed.pop(unpacked, None)
             if packed.minimal_records:
                 self._minimal_records += packed.minimal_records
                 log.warning("audit records were delivered in a minimal form", records=packed.minimal_records)
-        await run(partial(disk.remove, segment))
-        self._spool.room.give_back(segment.name)
+        if is_batch:
+            await run(partial(self._batches.remove, segments))
+        for segment in segments:
+            await run(partial(disk.remove, self._path(segment)))
+            self._spool.room.give_back(segment_name(*segment))
+
+    async def _packed_files(self, before: Mapping[Segment, _Heads], *, is_batch: bool) -> PackResult:
+        segments = tuple(before)
+        if (packed := self._packed.get(segments)) is None:
+            first, *rest = [
+                Companion(one[0], await self._disk.run(partial(self._read_synced, self._path(one))), before[one].heads)
+                for one in segments
+            ]
+            companions = tuple(rest) if is_batch else None
+            packed = await self._pack(
+                PackRequest(self._region, self._node, *segments[0], first.content, first.heads, companions)
+            )
+            self._packed = dict([*self._packed.items(), (segments, packed)][-self._at_once :])
+        return packed
+
+    def _path(self, segment: Segment) -> Path:
+        return self._folder / segment_name(*segment)
+
+    def _heads_path(self, incarnation: str) -> Path:
+        return self._folder / f"{incarnation}{HEADS_SUFFIX}"
+
+    def _read_heads(self, incarnation: str) -> _Heads:
+        path = self._heads_path(incarnation)
+        return _decode_heads(path, self._disk.read(path))
 
     def _read_synced(self, segment: Path) -> bytes:
         """Syncs a segment and reads it, so that it is packed into the same files after a power cut. Blocking.

@@ -1,6 +1,6 @@
 """Packs spool segments into the files that are delivered: one per account and day, named as in CloudTrail.
 
-Each of these log files also gets a summary (`summaries/`).
+Each of these log files also gets a summary (`summaries/`), unless it is small.
 
 Rendering and compressing cost far more than creating records, so a node runs this in a separate process:
 
@@ -15,7 +15,7 @@ import sys
 import time
 import zlib
 from base64 import b32encode
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import cached_property
 from hashlib import sha256
@@ -32,7 +32,7 @@ from keycluster.node.audit.frames import Damage, read_segment
 from keycluster.node.audit.record import AuditRecord
 from keycluster.node.audit.summaries.builder import FILE_MEMORY_MAX, FileSummaryBuilder
 from keycluster.node.audit.summaries.content import encode_summary
-from keycluster.node.audit.summaries.layout import base_name, file_summary_name
+from keycluster.node.audit.summaries.layout import SMALL, base_name, file_summary_name, is_small
 
 DAY: Final = 86_400 * SECOND
 NOBODY: Final = "000000000000"
@@ -40,10 +40,12 @@ NOBODY: Final = "000000000000"
 COMPRESSION: Final = 6
 BUFFER_BYTES: Final = 256 << 10
 """A file's JSON is compressed whenever this much has accumulated. A compressor takes as much memory."""
+SMALL_BYTES: Final = 128 << 10
+"""Less JSON than this, about 100 records, is summarised in less time than a request for its summary takes."""
 RECORDS_PER_CHECK: Final = 1_024
 """The memory of the summaries is checked after this many records."""
 _GZIP: Final = zlib.MAX_WBITS | 16
-_ARRAY_OF_6: Final = b"\x96"
+_ARRAY_16: Final = b"\xdc"
 _BIN_32: Final = b"\xc6"
 
 
@@ -54,6 +56,14 @@ class ChainHead(Struct, frozen=True, array_like=True):
     link: str = FIRST_LINK
 
 
+class Companion(Struct, frozen=True, array_like=True):
+    """Another process's segment in the same batch (`batches.py`)."""
+
+    incarnation: str
+    content: bytes
+    heads: dict[str, ChainHead]
+
+
 class PackRequest(Struct, frozen=True, array_like=True):
     region: str
     node: str
@@ -61,6 +71,8 @@ class PackRequest(Struct, frozen=True, array_like=True):
     segment: int
     content: bytes
     heads: dict[str, ChainHead]
+    companions: tuple[Companion, ...] | None = None
+    """The rest of the batch. None for a segment outside any, whose files are named and summarised as by 0.6.0."""
 
 
 class PackedFile(Struct, frozen=True, array_like=True):
@@ -97,6 +109,7 @@ class PackResult(Struct, frozen=True, array_like=True):
     minimal_records: int = 0
     """Number of records that were rendered in the minimal form."""
     summaries: tuple[PackedSummary, ...] = ()
+    companions_heads: tuple[dict[str, ChainHead], ...] = ()
 
     @property
     def files(self) -> tuple[PackedFile | PackedSummary, ...]:
@@ -105,34 +118,38 @@ class PackResult(Struct, frozen=True, array_like=True):
 
 
 def pack(question: PackRequest) -> PackResult:
-    """Packs a segment into one file per account and day, so that readers can select files by the date in the name."""
-    writer = CloudTrailWriter(question.region, question.node, question.incarnation)
-    heads, damaged, minimal = dict(question.heads), 0, 0
-    builders, count = dict[_Part, _FileBuilder](), 0
-    days = dict[str, int]()
-    for part in read_segment(question.content):
-        if isinstance(part, Damage):
-            damaged += part.end - part.begin
-            continue
-        for record in part:
-            account = record.account
-            head = heads.get(account) or ChainHead()
-            if record.number <= head.number:
-                continue  # A duplicate: the spool retried a write that reported an error.
-            text, is_minimal = _render(record, writer, head.link)
-            minimal += is_minimal
-            heads[account] = ChainHead(record.number, link(text))
-            if record.time:  # The time is 0 if the node didn't know it. Such a record joins the previous one's day.
-                days[account] = record.time // DAY
-            day = days.get(account, 0)
-            builder = builders.get((account, day)) or builders.setdefault((account, day), _FileBuilder(day))
-            builder.add(text, record)
-            count += 1
-            if count % RECORDS_PER_CHECK == 0:
-                _limit_summaries(builders.values())
+    """Packs segments into one file per account and day, so that readers can select files by the date in the name."""
+    builders, damaged, minimal, count = dict[_Part, _FileBuilder](), 0, 0, 0
+    all_heads = []
+    for segment in (question, *(question.companions or ())):
+        writer = CloudTrailWriter(question.region, question.node, segment.incarnation)
+        heads, days = dict(segment.heads), dict[str, int]()
+        all_heads.append(heads)
+        for part in read_segment(segment.content):
+            if isinstance(part, Damage):
+                damaged += part.end - part.begin
+                continue
+            for record in part:
+                account = record.account
+                head = heads.get(account) or ChainHead()
+                if record.number <= head.number:
+                    continue  # A duplicate: the spool retried a write that reported an error.
+                text, is_minimal = _render(record, writer, head.link)
+                minimal += is_minimal
+                heads[account] = ChainHead(record.number, link(text))
+                if record.time:  # It is 0 if the node didn't know the time. Such a record joins the previous one's day.
+                    days[account] = record.time // DAY
+                day = days.get(account, 0)
+                builder = builders.get((account, day)) or builders.setdefault((account, day), _FileBuilder(day))
+                builder.add(text, record)
+                count += 1
+                if count % RECORDS_PER_CHECK == 0:
+                    _limit_summaries(builders.values())
     packed = [builders.pop((account, day)).finish(question, account) for account, day in sorted(builders)]
     summaries = tuple(summary for _, summary in packed if summary is not None)
-    return PackResult(tuple(file for file, _ in packed), heads, damaged, minimal, summaries)
+    return PackResult(
+        tuple(file for file, _ in packed), all_heads[0], damaged, minimal, summaries, tuple(all_heads[1:])
+    )
 
 
 def _limit_summaries(builders: Collection["_FileBuilder"]) -> None:
@@ -184,10 +201,11 @@ class _FileBuilder:
         self._buffer.clear()
 
     def finish(self, question: PackRequest, account: str) -> tuple[PackedFile, PackedSummary | None]:
+        small = question.companions is not None and not self._compressed and len(self._buffer) < SMALL_BYTES
         self._buffer += b"]}"
         self._compress()
         file = PackedFile(
-            name=_name(question, account, max(self._times)),
+            name=_name(question, account, max(self._times), small=small),
             content=b"".join((*self._compressed, self._compressor.flush())),
             account=account or NOBODY,
             sha256=self._hash.hexdigest(),
@@ -195,33 +213,34 @@ class _FileBuilder:
             oldest=min(self._times),
             newest=max(self._times),
         )
-        if self.summary is not None:
+        if self.summary is not None and not small:
             with suppress(Exception):
                 content = encode_summary(*self.summary.finish(base_name(file.name)))
                 return file, PackedSummary(file_summary_name(file.name), content)
         return file, None
 
 
-def _name(question: PackRequest, account: str, newest: int) -> str:
+def _name(question: PackRequest, account: str, newest: int, *, small: bool) -> str:
     account = account or NOBODY
     moment = time.gmtime(newest // SECOND)
-    mark = _mark(f"{question.node}/{question.incarnation}/{question.segment}/{account}")
+    mark = _mark(f"{question.node}/{question.incarnation}/{question.segment}/{account}", small=small)
     day, minute = time.strftime("%Y/%m/%d", moment), time.strftime("%Y%m%dT%H%MZ", moment)
     name = f"{account}_CloudTrail_{question.region}_{minute}_{mark}.json.gz"
     return f"AWSLogs/{account}/CloudTrail/{question.region}/{day}/{name}"
 
 
-def _mark(place: str) -> str:
+def _mark(place: str, *, small: bool) -> str:
     """Derives the 16 letters and digits that make a file name unique."""
-    return b32encode(sha256(place.encode()).digest()[:10]).decode()
+    mark = b32encode(sha256(place.encode()).digest()[:10]).decode()
+    return SMALL + mark[len(SMALL) :] if small else mark
 
 
 def renamed(file: PackedFile, attempt: int) -> PackedFile:
     """Returns the file under the alternative name for this attempt. Deterministic; attempt 0 keeps the name."""
     if not attempt:
         return file
-    start = file.name.rpartition("_")[0]
-    return msgspec.structs.replace(file, name=f"{start}_{_mark(f'{file.name}/{attempt}')}.json.gz")
+    start, mark = file.name.rpartition("_")[0], _mark(f"{file.name}/{attempt}", small=is_small(file.name))
+    return msgspec.structs.replace(file, name=f"{start}_{mark}.json.gz")
 
 
 def encode_question(question: PackRequest) -> bytes:
@@ -230,9 +249,20 @@ def encode_question(question: PackRequest) -> bytes:
     msgspec would hold the GIL while it copies the segment, for tens of milliseconds with freshly allocated memory.
     `join` releases it.
     """
-    *before, content, heads = astuple(question)
-    start = _ARRAY_OF_6 + b"".join(map(msgspec.msgpack.encode, before)) + _BIN_32 + len(content).to_bytes(4)
-    return b"".join((start, content, msgspec.msgpack.encode(heads)))
+    return b"".join(_encoded(question))
+
+
+def _encoded(value: object) -> Iterator[bytes]:
+    """Yields a value's msgpack in pieces, without copying any segment."""
+    if isinstance(value, bytes):
+        yield from (_BIN_32 + len(value).to_bytes(4), value)
+    elif isinstance(value, PackRequest | Companion | tuple):
+        items = value if isinstance(value, tuple) else astuple(value)
+        yield _ARRAY_16 + len(items).to_bytes(2)
+        for item in items:
+            yield from _encoded(item)
+    else:
+        yield msgspec.msgpack.encode(value)
 
 
 def answer(question: bytes) -> bytes:

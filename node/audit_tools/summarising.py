@@ -91,9 +91,10 @@ class Summariser:
         self._memory_bytes = memory_bytes
 
     def summarise_files(self, files: Sequence[TrailFile]) -> None:
-        """Stores the file summaries that don't exist."""
+        """Stores the file summaries that don't exist, except for small files."""
         source, folder = files[0].source, layout.summary_folder(folder_of(files[0].name), layout.OF_FILES)
-        present = set(source.names([Span(folder)]))
+        files = [file for file in files if not layout.is_small(file.name)]
+        present = set(source.names([Span(folder)] if files else []))
         missing = [file for file in files if layout.file_summary_name(file.name) not in present]
         source.expect(file.name for file in missing)
         for file in missing:

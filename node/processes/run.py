@@ -82,7 +82,6 @@ class _Process:
         environment = replace(environment, clock=self._clock)
         self._link = link
         self._words = board.words(begin.number)
-        self._cut_every_s = begin.config.deliver_seconds
         self._aws_identity = begin.aws_identity
         self._asking = asking = MemberRpcClient(link)
         self.consensus = consensus = ConsensusProxy(begin, environment=environment, words=self._words, asking=asking)
@@ -150,13 +149,9 @@ class _Process:
         self._link.send(SpoolCut())
 
     async def _heartbeat(self) -> None:
-        cut_at = trio.current_time() + self._cut_every_s
         while True:
             await trio.sleep_until(next_look(LOOK_EVERY_S))
             self._words[ALIVE_AT] = self._clock.now()
-            if trio.current_time() >= cut_at:
-                cut_at = trio.current_time() + self._cut_every_s
-                self.server.spool.cut()
             if not self._link.backlog:
                 self._report()
 

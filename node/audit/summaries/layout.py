@@ -23,6 +23,8 @@ CLOSURES: Final = f"{SUMMARIES}closed-1/"
 FINISHED: Final = ".finished"
 LATE: Final = ".late"
 SUFFIX: Final = ".jsonl.gz"
+SMALL: Final = "SMALL"
+"""Begins the mark of a log file that has no file summary, because it is as cheap to read as one."""
 DAY_SUMMARY: Final = re.compile(r"(\d{6})_[0-9a-f]{16}_\d\.jsonl\.gz", re.ASCII)
 """Matches a day summary's base name. The group is the number of log files that the day had when it was merged."""
 
@@ -55,6 +57,10 @@ def day_prefix_in(log_folder: str) -> str:
     """Returns the `day_prefix` of the log files that belong in a day's directory."""
     _, account, kind, region, *day = log_folder.split("/")
     return f"{account}_{kind}_{region}_{''.join(day)}T"
+
+
+def is_small(log_name: str) -> bool:
+    return log_name.rpartition("_")[2].startswith(SMALL)
 
 
 def file_summary_name(log_name: str) -> str:

@@ -52,6 +52,8 @@ class SummaryCheck:
                 self._confirmed[file] = self._check_file(file, parts)
 
     def _check_file(self, file: TrailFile, parts: Iterable[bytes]) -> bool:
+        if layout.is_small(file.name):  # No reader asks for its summary.
+            return False
         name, building = layout.file_summary_name(file.name), FileSummaryBuilder(day_number(file))
         try:
             stored = StoredSummary(file.source, name)

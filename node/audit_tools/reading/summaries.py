@@ -286,7 +286,7 @@ class SummaryReader:
 
     def of_files(self, files: Sequence[TrailFile]) -> Iterator[Summary]:
         """Yields the usable file summaries of these files, in their order. They must be in one source."""
-        if files and self._uses_stored:
+        if self._uses_stored and (files := [file for file in files if not layout.is_small(file.name)]):
             source, names = files[0].source, [layout.file_summary_name(file.name) for file in files]
             source.expect(names)
             for file, name in zip(files, names, strict=True):

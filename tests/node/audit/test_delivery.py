@@ -7,6 +7,7 @@ import threading
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from structlog.testing import capture_logs
 
 from keycluster.cluster.environment import HelperFailed, ObjectStoreFailed
 from keycluster.node.audit import packing
+from keycluster.node.audit.batches import new_batches
 from keycluster.node.audit.cloudtrail import FIRST_LINK, link
 from keycluster.node.audit.delivery import (
     ANNOUNCE_S_MAX,
@@ -38,7 +40,7 @@ from keycluster.node.audit.packing import PackedFile, PackRequest
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from keycluster.node.audit.spool import SEGMENT_BYTES_MAX, RecordNotDurable, Spool
 from keycluster.node.audit.summaries import uploads
-from keycluster.node.audit.summaries.layout import file_summary_name
+from keycluster.node.audit.summaries.layout import file_summary_name, is_small
 from keycluster.node.object_stores.directory_store import DirectoryStore
 from keycluster.node.system.helpers import SMALL_QUESTION_BYTES, RealHelpers
 from keycluster.simulations.disk import CrashDisk, DiskGone, MountedDisk
@@ -261,7 +263,9 @@ def test_question_for_the_packer_is_plain_msgpack(size: int) -> None:
     question = packing.PackRequest(
         "us-east-1", "n1", "a", 300, size * b"x", {ACCOUNTS[0]: packing.ChainHead(7, 64 * "f")}
     )
-    assert msgspec.msgpack.decode(packing.encode_question(question), type=packing.PackRequest) == question
+    batch = msgspec.structs.replace(question, companions=(packing.Companion("b", size * b"y", question.heads),) * 20)
+    for one in (question, batch):
+        assert msgspec.msgpack.decode(packing.encode_question(one), type=packing.PackRequest) == one
 
 
 @pytest.mark.slow
@@ -329,6 +333,104 @@ async def test_other_processes_spools_go_side_by_side_and_only_when_cut(
     assert trio.current_time() - began < 20
     assert [len(delivered(disk)[incarnation, ACCOUNTS[0]]) for incarnation in "ab"] == [2, 2]
     assert spooled(disk) == [segment_name("b", 2)]
+
+
+async def processes(nursery: trio.Nursery, disk: CrashDisk, **options: Any) -> list[Life]:
+    """Starts the spools of a node with three processes. The first delivers."""
+    others = [Life(disk, name) for name in "bc"]
+
+    async def cut_others() -> None:
+        for other in others:
+            await other.spool.close_segment()
+
+    def opened() -> dict[str, int]:
+        return {other.spool.incarnation: other.spool.opened for other in others}
+
+    lives = [Life(disk, "a", others=opened, cut_others=cut_others, **options), *others]
+    for life in lives:
+        await nursery.start(life.spool.run)
+    return lives
+
+
+@pytest.mark.parametrize(("may_batch", "files"), [(True, 1), (False, 3)])
+async def test_a_delivery_stores_one_file_for_each_account_from_version_7(nursery, autojump_clock, may_batch, files):
+    disk, store, summaries = CrashDisk(1), SimObjectStore(1), []
+    options = {"may_batch": lambda: may_batch, "on_stored": lambda _, new: summaries.extend(new)}
+    lives = await processes(nursery, disk, store=store, **options)
+    await nursery.start(lives[0].delivery.run)
+    for number in (1, 2):
+        for life in lives:
+            await trio.sleep(EVERY_S / 5)
+            await life.write(number, number + 1)
+        await trio.sleep(EVERY_S / 2)
+        assert len(store.objects) == number * files * len(ACCOUNTS)
+    assert len(summaries) == (0 if may_batch else len(store.objects))
+    assert [len(records) for records in delivered(store).values()] == [2] * 3 * len(ACCOUNTS)
+    assert not [name for name in disk.list(SPOOL) if not name.endswith(".heads")]
+
+
+async def test_only_a_large_file_has_a_summary_and_its_name_says_so(nursery, autojump_clock):
+    summaries = []
+    life = Life(CrashDisk(1), "a", on_stored=lambda _, new: summaries.extend(one.name for one in new))
+    await nursery.start(life.spool.run)
+    await life.write(1, 2)
+    for number in range(2, 300):
+        life.spool.put(ACCOUNTS[0], msgspec.msgpack.encode(record(number, ACCOUNTS[0])))
+    await life.spool.kept()
+    assert await life.delivery.deliver()
+    [large] = [name for name in life.told if not is_small(name)]
+    assert (ACCOUNTS[0] in large, summaries) == (True, [file_summary_name(large)])
+
+
+def test_a_batch_is_no_larger_than_a_full_segment():
+    half = SEGMENT_BYTES_MAX // 2
+    sizes = {("a", 1): 3 * half, ("b", 1): half, ("c", 1): half, ("d", 1): 1}
+    assert [[name for name, _ in batch] for batch in new_batches(sizes)] == [["a"], ["b", "c"], ["d"]]
+
+
+@pytest.mark.slow
+async def test_a_batch_is_stored_once_and_announced_after_a_crash_at_any_step(autojump_clock):
+    """At the crash, one process has no closed segment, and the others have a further one."""
+    for operations in count(1):
+        disk, store = CrashDisk(operations), SimObjectStore(operations)
+        async with trio.open_nursery() as nursery:
+            lives = await processes(nursery, disk, store=store)
+            for life in lives:
+                await life.write(1, 2)
+            for life in lives[:2]:
+                life.spool.cut()
+                await life.write(2, 3)
+            disk.crash_after(operations)
+            await lives[0].delivery.deliver()
+            nursery.cancel_scope.cancel()
+        was_gone = disk.is_gone
+        disk.crash()
+        later = Life(disk, "d", store=store)
+        assert await later.delivery.deliver()
+        lengths = {place: len(records) for place, records in delivered(store).items()}
+        assert lengths == {(name, account): 2 - (name == "c") for name in "abc" for account in ACCOUNTS}, operations
+        assert {*lives[0].told, *later.told} == set(store.objects), operations
+        assert disk.list(SPOOL) == []
+        if not was_gone:
+            break
+    assert operations > 10
+
+
+async def test_a_segment_that_cannot_be_packed_leaves_its_batch(nursery, autojump_clock):
+    class Choosy(SimHelpers):
+        async def run(self, module: str, question: bytes) -> bytes:
+            asked = msgspec.msgpack.decode(question, type=PackRequest)
+            if "b" in (one.incarnation for one in (asked, *(asked.companions or ()))):
+                raise HelperFailed("it was killed")
+            return await super().run(module, question)
+
+    store = SimObjectStore(1)
+    lives = await processes(nursery, CrashDisk(1), store=store, helpers=Choosy())
+    for life in lives:
+        await life.write(1, 2)
+        life.spool.cut()
+    assert [await lives[0].delivery.deliver() for _ in range(2)] == [False, False]
+    assert {name for name, _ in delivered(store)} == {"a", "c"}
 
 
 def spooled(disk: CrashDisk) -> list[str]:
@@ -555,6 +657,7 @@ async def test_each_day_has_a_file_of_its_own(nursery: trio.Nursery, autojump_cl
 
 @pytest.mark.parametrize("fault", ["none", "fails", "hangs"])
 async def test_summaries_follow_their_files_and_never_delay_them(nursery, autojump_clock, monkeypatch, fault):
+    monkeypatch.setattr(packing, "SMALL_BYTES", 0)
     monkeypatch.setattr(uploads, "WAITING_BYTES_MAX", 3_000)
     stored, recovered = [], trio.Event()
 
@@ -604,7 +707,8 @@ async def test_a_stored_summary_is_not_kept_in_memory(nursery, autojump_clock):
     assert [reference() for reference in stored] == [None]
 
 
-async def test_a_renamed_file_gets_no_summary_under_the_name_that_was_taken(nursery, autojump_clock):
+async def test_a_renamed_file_gets_no_summary_under_the_name_that_was_taken(nursery, autojump_clock, monkeypatch):
+    monkeypatch.setattr(packing, "SMALL_BYTES", 0)
     taken, summaries, disk = [], [], CrashDisk(1)
 
     class Store(DirectoryStore):

@@ -19,7 +19,7 @@ from keycluster.cli.main import main
 from keycluster.client.trail_search import by_role
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.trail import LookupEventsRequest
-from keycluster.node.audit import key_inventory
+from keycluster.node.audit import key_inventory, packing
 from keycluster.node.audit.lookup_messages import Search, SearchPage, Task
 from keycluster.node.audit_tools import summarising
 from keycluster.node.audit_tools.checking.files import TrailFiles
@@ -46,6 +46,7 @@ def world(request, tmp_path_factory):
     world = EventfulTrail(tmp_path_factory.mktemp("trail"), request.param)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(key_inventory, "KEYS_PER_PART", 2)
+        patch.setattr(packing, "SMALL_BYTES", 4_000)
         patch.setattr(summarising, "APART_BYTES", 1_000)
         patch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
         patch.setattr("trio._core._run._r", world.draw)

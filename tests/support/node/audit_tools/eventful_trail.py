@@ -83,20 +83,33 @@ class Node:
 
     async def start(self):
         disk, machine, self._life = self.disk.mount(), self.world.machine, trio.CancelScope()
-        self.spool = Spool(SPOOL, incarnation=f"{self.name[1:]}{next(self._lives):015x}", disk=disk)
-        self.trail = AuditRecorder(
-            self.spool, cluster_time=lambda: machine.time if self.knows_time else None, session_of=_session
-        )
+        self._spools = [Spool(SPOOL, incarnation=f"{self.name[1:]}{next(self._lives):015x}", disk=disk) for _ in "ab"]
+        self._trails = [
+            AuditRecorder(spool, cluster_time=lambda: machine.time if self.knows_time else None, session_of=_session)
+            for spool in self._spools
+        ]
+        self.spool, other = self._spools
         place = {"region": REGION, "node": self.name, "folder": SPOOL, "disk": disk}
+        place |= {"others": lambda: {other.incarnation: other.opened}}
         self._delivery = Delivery(self.spool, store=self, helpers=SimHelpers(), on_stored=self._upload, **place)
         await self.world.nursery.start(self._run)
 
+    @property
+    def trail(self):
+        """The recorder of either of its two processes."""
+        return self.world.draw.choice(self._trails)
+
     async def _run(self, task_status):
         with self._life:
-            await self.spool.run(task_status)
+            async with trio.open_nursery() as nursery:
+                for spool in self._spools:
+                    await nursery.start(spool.run)
+                task_status.started()
 
     async def deliver(self, crash_rate=0.0):
-        await self.trail.kept()
+        for trail in self._trails:
+            await trail.kept()
+        self._spools[1].cut()
         self._crash_rate = crash_rate
         with trio.CancelScope() as self._delivering:
             assert await self._delivery.deliver()
