@@ -657,6 +657,8 @@ class ObjectStoreFailed(Exception):
 
     is_denied = False
     """Whether the credentials lack the permission."""
+    is_throttled = False
+    """Whether the store asks for fewer requests, as S3 does while it scales."""
 
 
 class ObjectStoreUnfit(Exception):

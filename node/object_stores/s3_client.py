@@ -109,6 +109,7 @@ class RequestRefused(ObjectStoreFailed):
         super().__init__(reason)
         self.status = status
         self.is_denied = status == HTTPStatus.FORBIDDEN
+        self.is_throttled = status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
         self.is_transient = status == HTTPStatus.REQUEST_TIMEOUT or status >= HTTPStatus.TOO_MANY_REQUESTS
 
 

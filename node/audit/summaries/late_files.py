@@ -5,13 +5,31 @@ whether their day is closed. So either the merge lists a file or its node marks 
 however long the upload takes. The segment stays in the spool until then, so a crash only repeats these steps.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from keycluster.cluster.environment import ObjectStore, ObjectStoreFailed, ObjectTooLarge
 from keycluster.node.audit.summaries import layout
 
 _BYTES_MAX: Final = 1_024
+
+
+class FirstFileMarks:
+    """Marks each account's first file of a day in a node's own directory, where no day is ever closed.
+
+    Once the region has a shared store, the directory is copied there, perhaps into a day that is finished.
+    """
+
+    def __init__(self) -> None:
+        self._folders: dict[str, str] = {}
+        """The directory of each account's last marked file."""
+
+    def objects_for(self, log_names: Iterable[str]) -> Iterator[tuple[str, bytes]]:
+        for name in log_names:
+            account, folder = name.split("/")[1], layout.folder_of(name)
+            if self._folders.get(account) != folder:
+                self._folders[account] = folder
+                yield layout.late_mark_name(name), b""
 
 
 async def late_among(store: ObjectStore, log_names: Sequence[str]) -> list[str]:

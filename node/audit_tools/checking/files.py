@@ -5,7 +5,6 @@ directories, which together form the trail.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from datetime import date
 from typing import Final
 
@@ -14,6 +13,8 @@ from keycluster.node.audit_tools.checking.removal_notes import Note, notes_in
 from keycluster.node.audit_tools.reading.sources import DIGESTS, RECORDS, FileTooLarge, Source, Span, spans_of
 
 KEY_BYTES_MAX: Final = 65_536
+ARCHIVED: Final = "InvalidObjectState"
+"""S3's error for an object in cold storage."""
 
 
 class TrailFiles:
@@ -86,10 +87,21 @@ class TrailFiles:
 
 
 def public_keys(sources: Iterable[Source]) -> Iterator[tuple[str, bytes]]:
-    """Yields the name and content of each public key file that is stored with the trail. Raises OSError."""
+    """Yields the name and content of the newest readable copy of each public key in the trail. Raises OSError."""
     for source in sources:
         names = [name for name in source.names([Span(f"{PUBLIC_KEYS}/")]) if name.endswith(".pem")]
-        source.expect(names)
-        for name in names:
-            with suppress(FileNotFoundError):  # A daily copy has just expired.
-                yield name, source.read(name, KEY_BYTES_MAX)
+        found, archived = set[str](), None
+        # The copies in a day's directory come first, because the undated one may be as old as the region.
+        for name in sorted(names, key=lambda name: (name.count("/"), name), reverse=True):
+            if (fingerprint := name.rpartition("/")[2]) not in found:
+                try:
+                    yield name, source.read(name, KEY_BYTES_MAX)
+                    found.add(fingerprint)
+                except FileNotFoundError:  # A daily copy has just expired.
+                    pass
+                except OSError as error:
+                    if error.strerror != ARCHIVED:
+                        raise
+                    archived = error
+        if archived is not None and not found:
+            raise archived

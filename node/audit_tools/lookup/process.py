@@ -129,24 +129,24 @@ class Worker:
         text = TOO_MANY_FILES_TEXT if isinstance(task.question, Verify) else TOO_LARGE_TEXT
         return Failed(OperationNotPermittedException.code, text, detail)
 
-    def _open(self, store: bytes | Bucket) -> Source:
+    def _open(self, store: bytes | Bucket, *, is_patient: bool = True) -> Source:
         if self._source is not None:
             return self._source
         if isinstance(store, Bucket):
-            from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop  # noqa: PLC0415
+            from keycluster.node.audit_tools.reading.buckets import PATIENCE_S, BucketSource, event_loop  # noqa: PLC0415
             from keycluster.node.system.environment import open_bucket  # noqa: PLC0415
 
             bucket, loop = open_bucket(store), self._resources.enter_context(event_loop())
-            self._source = BucketSource(bucket, loop, prefetch_bytes=self._memory_bytes // BUFFER_PART)
+            prefetch_bytes, patience_s = self._memory_bytes // BUFFER_PART, PATIENCE_S if is_patient else 0
+            self._source = BucketSource(bucket, loop, prefetch_bytes=prefetch_bytes, patience_s=patience_s)
         else:
             self._source = DirectorySource(Path(os.fsdecode(store)))
         return self._source
 
     def _search(self, task: Task, search: Search) -> Reply:
         kind = OperatorFiles if search.adds_custody and search.account != REGION_ACCOUNT else AccountFiles
-        files = kind(
-            self._open(task.store), task.region, search.account, uses_summaries=not search.request.no_summaries
-        )
+        source = self._open(task.store, is_patient=False)  # Other searches wait, and a client can repeat a page.
+        files = kind(source, task.region, search.account, uses_summaries=not search.request.no_summaries)
         try:
             return search_page(files, self._caches, search, seconds=task.seconds)
         except TrailChanged:

@@ -14,8 +14,10 @@ from functools import partial
 from itertools import takewhile
 from typing import Final, TypeVar
 
+import trio
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import NO_METADATA, ObjectStore, ObjectStoreFailed, ObjectTooLarge, StoredObject
 from keycluster.node.audit_tools.reading.sources import FileTooLarge, SourceFailed, Span, metadata_beside
 
@@ -29,6 +31,10 @@ NAMES_PER_PAGE: Final = 1_000
 """S3's maximum page size."""
 FAILURES_MAX: Final = 5
 """Number of consecutive read failures after which the bucket itself is considered to have failed."""
+PATIENCE_S: Final = 120.0
+"""A throttled request is repeated for this long, because a reader that gives up loses all its work."""
+RETRY_FIRST_S: Final = 1.0
+RETRY_LONGEST_S: Final = 10.0
 
 
 @contextmanager
@@ -44,9 +50,17 @@ def event_loop() -> Iterator[BlockingPortal]:
 class BucketSource:
     """Implements `Source` for a bucket."""
 
-    def __init__(self, bucket: ObjectStore, loop: BlockingPortal, *, prefetch_bytes: int | None = None) -> None:
+    def __init__(
+        self,
+        bucket: ObjectStore,
+        loop: BlockingPortal,
+        *,
+        prefetch_bytes: int | None = None,
+        patience_s: float = PATIENCE_S,
+    ) -> None:
         """`prefetch_bytes` lowers the limit on all prefetched files together."""
         self._ahead_bytes = AHEAD_BYTES_MAX if prefetch_bytes is None else min(AHEAD_BYTES_MAX, prefetch_bytes // AHEAD)
+        self._patience_s = patience_s
         self._bucket = bucket
         self._loop = loop
         self._expected: Iterator[str] = iter(())
@@ -69,7 +83,7 @@ class BucketSource:
                 wanted = [name for name in page if not span.before or name < span.before]
                 yield from (name for name in wanted if not name.endswith("/"))
                 is_last = len(wanted) < NAMES_PER_PAGE
-                page = () if is_last else self._answer(self._loop.start_task_soon(self._page, span, page[-1]))
+                page = () if is_last else self._answer(self._start(partial(self._page, span, page[-1])))
 
     async def _page(self, span: Span, after: str) -> Sequence[str]:
         return await self._bucket.names(span.prefix, after=after, count=NAMES_PER_PAGE)
@@ -94,13 +108,27 @@ class BucketSource:
         return self._last[1] or metadata_beside(self, name)
 
     def create(self, name: str, content: bytes) -> None:
-        self._answer(self._loop.start_task_soon(self._bucket.create, name, content), name)
+        self._answer(self._start(partial(self._bucket.create, name, content)), name)
 
     def place(self, name: str) -> str:
         return f"{self._bucket}/{name}"
 
     def _begin(self, name: str, bytes_max: int) -> "Future[StoredObject | None]":
-        return self._loop.start_task_soon(partial(self._bucket.read, name, bytes_max=bytes_max))
+        return self._start(partial(self._bucket.read, name, bytes_max=bytes_max))
+
+    def _start(self, request: Callable[[], Awaitable[T]]) -> "Future[T]":
+        return self._loop.start_task_soon(self._patiently, request)
+
+    async def _patiently(self, request: Callable[[], Awaitable[T]]) -> T:
+        until = trio.current_time() + self._patience_s
+        backoff = Backoff(first_s=RETRY_FIRST_S, longest_s=RETRY_LONGEST_S)
+        while True:
+            try:
+                return await request()
+            except ObjectStoreFailed as failure:
+                if not failure.is_throttled or trio.current_time() >= until:
+                    raise
+            await trio.sleep(backoff.take())
 
     def _read_ahead(self) -> None:
         while len(self._begun) < AHEAD and (name := next(self._expected, None)) is not None:
@@ -137,7 +165,7 @@ class BucketSource:
         waiting = deque[Future[T]]()
         try:
             for request in requests:
-                waiting.append(self._loop.start_task_soon(request))
+                waiting.append(self._start(request))
                 if len(waiting) == AHEAD:
                     yield self._answer(waiting.popleft())
             while waiting:

@@ -5,8 +5,9 @@ from typing import Final
 
 import msgspec
 
+from keycluster.cluster.schema.audit.iam_fields import ROLE
 from keycluster.node.audit.summaries.content import EVENT_SECTIONS, RowPrefilter, Section, targets_with
-from keycluster.node.audit_tools.reading.attributes import RESOURCE_NAME
+from keycluster.node.audit_tools.reading.attributes import RESOURCE_NAME, RESOURCE_TYPE
 from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
 from keycluster.node.audit_tools.reading.events import Event
 from keycluster.node.audit_tools.reading.filters import caller_named, short_name
@@ -17,6 +18,8 @@ _JSON: Final = msgspec.json.Encoder()
 _OF_OPERATION: Final = ("EventName", "EventSource", "ReadOnly")
 _NOT_IN_ROWS: Final = ("AccessKeyId", "EventId", "Username")
 """The lookup attributes that depend only on a call's operation, and those that a row may lack."""
+_WITH_ROLE: Final = "ListRetirableGrants"
+"""The KMS read with a role among its `resources`. A row has only keys, so a search for a role reads these records."""
 
 
 def kind_query(query: Query) -> Query:
@@ -41,7 +44,13 @@ class SummaryFilter:
         """The sections that can have a match."""
         attributes = tuple(one for one in query.attributes if one[0] not in _NOT_IN_ROWS)
         self._names_session = _names_session(query.caller)
-        self.is_exact = attributes == query.attributes and not (query.sessions or self._names_session)
+        self.names_role = any(
+            (name, text) == (RESOURCE_TYPE, ROLE) or (name == RESOURCE_NAME and "role/" in text)
+            for name, text in attributes
+        )
+        self.is_exact = attributes == query.attributes and not (
+            query.sessions or self._names_session or self.names_role
+        )
         """Whether `rows` yields only matching calls, apart from their times."""
         self._kind = QueryFilter(kind_query(query))
         self._caller = QueryFilter(
@@ -63,7 +72,7 @@ class SummaryFilter:
             return
         reads = summary.reads
         rows: Sequence[int] = range(len(reads.calls))
-        if self.key_endings:
+        if self.key_endings and not self.names_role:
             named = targets_with(self.key_endings, reads.targets)
             rows = [row for row, target in enumerate(reads.target) if target in named]
         rows = _passing(summary, rows, reads.kind, self._kind.matches_at_any_time)
@@ -71,8 +80,11 @@ class SummaryFilter:
             rows = _passing(summary, rows, reads.caller, self._may_be_by_caller)
         for row in rows:
             is_in_period = self._kind.first <= reads.last[row] and reads.first[row] <= self._kind.last
-            if is_in_period and self._target.matches_at_any_time((found := summary.row(row)).event):
+            if is_in_period and self._may_be_on_target((found := summary.row(row)).event):
                 yield found
+
+    def _may_be_on_target(self, event: Event) -> bool:
+        return self._target.matches_at_any_time(event) or (self.names_role and event.event_name == _WITH_ROLE)
 
     def _may_be_by_caller(self, event: Event) -> bool:
         if self._caller.matches_at_any_time(event):
@@ -90,6 +102,8 @@ def prefilter_of(filters: Iterable[SummaryFilter]) -> RowPrefilter | None:
     in_targets, anywhere = list[bytes](), list[bytes]()
     for one in (one for one in filters if Section.READS in one.sections):
         operations = QueryFilter.of(one.query).operations
+        if one.names_role:
+            anywhere.append(_JSON.encode(_WITH_ROLE).lower())
         if one.key_endings:
             in_targets += one.key_endings
         elif operations is not None and len(operations) <= CHOICES_MAX:

@@ -18,6 +18,7 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.audit_tools.reading.events import Parameters, decode_event
 from keycluster.node.audit_tools.reading.files import TrailFile
+from keycluster.node.audit_tools.reading.filters import short_name
 from keycluster.node.audit_tools.reading.iam_resources import iam_resources
 from keycluster.node.audit_tools.reading.query import Query, QueryFilter
 from keycluster.node.audit_tools.reading.requests import describe
@@ -184,6 +185,13 @@ def check_iam_resources(name: str, prepared: Prepared, call: Call) -> None:
                 assert wanted.may_match(json.dumps(record).encode()), value
                 assert is_found_in_summary(record, Query(attributes=(("ResourceName", value),))), value
         assert is_found_in_summary(record, Query(operation=event.operation, key=event.key))
+        for one in event.resources or ():
+            for attribute in (
+                ("ResourceName", one.arn),
+                ("ResourceName", short_name(one.arn)),
+                ("ResourceType", one.type),
+            ):
+                assert is_found_in_summary(record, Query(attributes=(attribute,))), attribute
         for resource in iam_resources(event):
             assert not resource.arn or is_found_in_summary(record, Query(resource=resource.arn)), resource
 

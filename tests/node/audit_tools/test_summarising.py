@@ -5,6 +5,7 @@ import json
 import shutil
 from collections import Counter
 from datetime import UTC, datetime
+from functools import partial
 from types import SimpleNamespace
 
 import msgspec
@@ -43,8 +44,9 @@ from keycluster.node.audit_tools.lookup import merge_process
 from keycluster.node.audit_tools.reading import files as trail_files
 from keycluster.node.audit_tools.reading import parts, summaries
 from keycluster.node.audit_tools.reading.events import SeenEvents, decode_events
+from keycluster.node.audit_tools.reading.excerpts import ExcerptFinder
 from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files, read_parts
-from keycluster.node.audit_tools.reading.query import Query
+from keycluster.node.audit_tools.reading.query import Query, matching_records
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.reading.summaries import StoredSummary, SummaryReader
 from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter
@@ -183,6 +185,20 @@ def test_each_operation_is_where_a_search_looks_and_polling_is_only_counted():
     # A row has no IAM resources, so a search for one would miss such a call. A key policy's name is none.
     others = counted - {"LogIn", "GetKeyPolicy"}
     assert not [name for name in others if RESOURCE_FIELDS.keys() & operations.OPERATIONS[name].recorded]
+
+
+@pytest.mark.parametrize("attribute", [("ResourceName", "role/cleaner"), ("ResourceType", "AWS::IAM::Role")])
+def test_a_search_for_a_role_opens_the_files_whose_kms_reads_may_name_it(trail, attribute):
+    role = f"arn:aws:iam::{ACCOUNT}:role/cleaner"
+    store(trail, packed := pack([replace(record(1), operation="ListRetirableGrants", resource=role)], "n2"))
+    query = Query(attributes=(attribute,))
+    finder = ExcerptFinder(lambda: [query], uses_summaries=True)
+    files = list_files([DirectorySource(trail)])
+    assert {file.name for file in files if file not in finder.of_files(files)} == {packed.log_files[0].name}
+    summarise(trail)
+    found = finder.read_parts(files, partial(matching_records, query), summarising.Silent())
+    assert sum(b"ListRetirableGrants" in one.text for _, records in found for one in records) == 1
+    assert not SummaryFilter(query).is_exact
 
 
 def test_counted_logins_are_not_billed(tmp_path, capsys):

@@ -1,6 +1,7 @@
 """The output of `keycluster audit head` is accepted by `audit verify --head`."""
 
 import io
+import shutil
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -20,7 +21,7 @@ from keycluster.node.operations.framework.operator_context import OperatorCall, 
 from keycluster.node.operations.registry import OPERATOR_HANDLERS
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
 from tests.support.node.audit.digests.signed_region import HOUR_S, SignedRegion
-from tests.support.node.audit_tools.checking.small_trail import SmallTrail
+from tests.support.node.audit_tools.checking.small_trail import SmallTrail, digests
 
 
 async def heads(region: SignedRegion, **members: Any) -> admin.ListAuditHeadsResponse:
@@ -67,3 +68,18 @@ def test_printed_head_is_read_again(
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(printed.encode())))
     assert main(["audit", "verify", str(tmp_path), "--head", "-"]) == 0
     assert capsys.readouterr().out.startswith("sound; 3 digests")
+
+    # One account's copy needs a head without the others.
+    trail.region.announce(1, account=OTHER_ACCOUNT)
+    trio.run(trail.sign)
+    shutil.copytree(tmp_path / "AWSLogs" / ACCOUNT, tmp_path / "copy" / "AWSLogs" / ACCOUNT)
+    checked = ["audit", "verify", str(tmp_path / "copy"), "--head", str(tmp_path / "head.json")]
+    for options, status in (((), 1), (("--account", ACCOUNT), 0)):
+        capsys.readouterr()
+        assert main(["audit", "head", "--endpoints", "any", *options]) == 0
+        (tmp_path / "head.json").write_text(printed := capsys.readouterr().out)
+        assert (main(checked), OTHER_ACCOUNT in printed) == (status, bool(status))
+    digests(tmp_path / "copy")[-1].unlink()
+    assert main(checked) == 1
+    assert main(["audit", "head", "--endpoints", "any", "--account", "9" * 12]) == 1
+    assert "has no digest" in capsys.readouterr().err

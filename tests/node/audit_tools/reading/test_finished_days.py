@@ -19,6 +19,7 @@ from keycluster.node.audit.lookup_service import TrailLookup
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
 from keycluster.node.audit.spool import Spool
 from keycluster.node.audit.summaries.builder import DAY_S
+from keycluster.node.audit.summaries.late_files import FirstFileMarks
 from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.summaries import MISLISTS
 from keycluster.node.audit_tools.checking.trail import check_trail
@@ -149,6 +150,17 @@ def test_delivery_waits_until_it_knows_whether_the_day_is_closed_unless_it_may_n
     trail.read_failure = ObjectStoreFailed("AccessDenied" if is_denied else "SlowDown")
     trail.read_failure.is_denied = is_denied
     assert trail.deliver() == is_denied
+
+
+def test_a_copy_of_a_nodes_own_directory_is_found_in_a_finished_day(trail, tmp_path_factory):
+    trail.merge()
+    own = Trail(tmp_path_factory.mktemp("own"))
+    own.lives, own.before_create = trail.lives, (names := []).append
+    assert all(own.deliver() for _ in range(3))
+    [mark] = FirstFileMarks().objects_for(names)
+    trio.run(own.create, *mark)
+    shutil.copytree(own.root, trail.root, dirs_exist_ok=True)
+    assert FINISHED in trail.listed_days()
 
 
 def test_a_day_with_a_damaged_summary_is_listed(trail):

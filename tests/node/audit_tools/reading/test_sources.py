@@ -7,10 +7,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from anyio.from_thread import BlockingPortal
+import trio
+import trio.testing
+from anyio.from_thread import BlockingPortal, start_blocking_portal
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from keycluster.cluster.environment import ObjectStoreFailed
+from keycluster.node.audit_tools.checking.files import ARCHIVED, public_keys
 from keycluster.node.audit_tools.reading import buckets
 from keycluster.node.audit_tools.reading.buckets import AHEAD, FAILURES_MAX, BucketSource, event_loop
 from keycluster.node.audit_tools.reading.files import Period, list_files
@@ -24,6 +28,7 @@ from keycluster.node.audit_tools.reading.sources import (
     spans_of,
 )
 from keycluster.node.audit_tools.reading.trail_days import TrailDays, trails_in
+from keycluster.node.object_stores.s3_client import RequestRefused
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, moment, record
 from tests.support.node.audit_tools.reading.memory_reader import MemoryReader
@@ -133,6 +138,41 @@ def test_bucket_that_fails_is_left(loop: BlockingPortal) -> None:
                 assert source.read("file", 10) == b"x"
     with pytest.raises(SourceFailed, match=r"^s3://trail: ExpiredToken$"):
         source.read("file", 10)
+
+
+@pytest.mark.parametrize("slow_s", [90, 2 * buckets.PATIENCE_S])
+def test_a_reader_outlasts_throttling_but_not_for_ever(slow_s: float) -> None:
+    class Scaling(MemoryReader):
+        began = None
+
+        async def read(self, name, *, bytes_max):
+            self.began = trio.current_time() if self.began is None else self.began
+            if trio.current_time() < self.began + slow_s:
+                raise RequestRefused("SlowDown", 503)
+            return await super().read(name, bytes_max=bytes_max)
+
+    with start_blocking_portal("trio", {"clock": trio.testing.MockClock(autojump_threshold=0)}) as virtual:
+        source = BucketSource(Scaling({"file": b"x"}), virtual)
+        if slow_s < buckets.PATIENCE_S:
+            assert source.read("file", 10) == b"x"
+        else:
+            with pytest.raises(OSError, match="SlowDown"):
+                source.read("file", 10)
+
+
+def test_public_keys_in_cold_storage_matter_only_if_no_other_is_left(loop: BlockingPortal) -> None:
+    class Archiving(MemoryReader):
+        async def read(self, name, *, bytes_max):
+            if not self.objects[name]:
+                raise ObjectStoreFailed(ARCHIVED)
+            return await super().read(name, bytes_max=bytes_max)
+
+    copies = {"aa.pem": b"", "2025-01-01/aa.pem": b"", "2026-01-01/bb.pem": b"", "2026-01-02/bb.pem": b"key"}
+    reader = Archiving({f"keycluster/digest-keys/eu-1/{name}": content for name, content in copies.items()})
+    assert [content for _, content in public_keys([BucketSource(reader, loop)])] == [b"key"]
+    reader.objects = dict.fromkeys(reader.objects, b"")
+    with pytest.raises(OSError, match=ARCHIVED):
+        list(public_keys([BucketSource(reader, loop)]))
 
 
 @pytest.mark.parametrize("stray", ["", "2025/", "2025/12/", "2025/12/2/", "2025/12/02/more/", "copied/a/b/c/"])
