@@ -16,6 +16,8 @@ from keycluster.node.audit.frames import parse_segment_name, segment_name
 from keycluster.node.audit.spool import SEGMENT_BYTES_MAX
 
 SUFFIX: Final = ".batch"
+BYTES_MAX: Final = 2 * SEGMENT_BYTES_MAX
+"""Each further batch of a delivery costs another file for each account."""
 
 Segment = tuple[str, int]
 """Identifies a spool segment by the process run (incarnation) that wrote it, and its number."""
@@ -54,10 +56,13 @@ class BatchFiles:
 
 
 def new_batches(sizes: Mapping[Segment, int]) -> Iterator[Batch]:
-    """Groups segments so that a batch takes no more memory to pack, or to read, than one full segment."""
+    """Groups segments up to `BYTES_MAX`. A full one stays by itself, so that a busy node packs on several cores."""
     batch, total = list[Segment](), 0
     for segment, size in sizes.items():
-        if batch and total + size > SEGMENT_BYTES_MAX:
+        if size >= SEGMENT_BYTES_MAX:
+            yield (segment,)
+            continue
+        if total + size > BYTES_MAX:
             yield tuple(batch)
             batch, total = [], 0
         batch.append(segment)

@@ -357,6 +357,7 @@ class Delivery:
                 names = {file_summary_name(file.name) for file in stored}
                 self._on_stored(stored, [summary for summary in packed.summaries if summary.name in names])
                 await self._tell(stored)
+            self._alone.update(segments)  # One that can't be deleted would make its next batch seem announced.
             for (incarnation, number), heads in zip(unpacked, (packed.heads, *packed.companions_heads), strict=True):
                 await run(partial(disk.replace, self._heads_path(incarnation), _encode_heads(_Heads(number, heads))))
             self._packed.pop(unpacked, None)

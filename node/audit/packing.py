@@ -42,6 +42,10 @@ BUFFER_BYTES: Final = 256 << 10
 """A file's JSON is compressed whenever this much has accumulated. A compressor takes as much memory."""
 SMALL_BYTES: Final = 128 << 10
 """Less JSON than this, about 100 records, is summarised in less time than a request for its summary takes."""
+JSON_FACTOR: Final = 5
+"""A segment's JSON is about this many times its size."""
+FILE_BYTES_MAX: Final = 96 << 20
+"""A batch begins another file rather than exceed this. Readers have memory for the file of one full segment."""
 RECORDS_PER_CHECK: Final = 1_024
 """The memory of the summaries is checked after this many records."""
 _GZIP: Final = zlib.MAX_WBITS | 16
@@ -120,8 +124,13 @@ class PackResult(Struct, frozen=True, array_like=True):
 def pack(question: PackRequest) -> PackResult:
     """Packs segments into one file per account and day, so that readers can select files by the date in the name."""
     builders, damaged, minimal, count = dict[_Part, _FileBuilder](), 0, 0, 0
-    all_heads = []
-    for segment in (question, *(question.companions or ())):
+    all_heads, packed = [], list[tuple[PackedFile, PackedSummary | None]]()
+    small_bytes = 0 if question.companions is None else SMALL_BYTES
+    segments: tuple[PackRequest | Companion, ...] = (question, *(question.companions or ()))
+    for place, segment in enumerate(segments):
+        room = max(FILE_BYTES_MAX - JSON_FACTOR * len(segment.content), small_bytes)
+        for account, day in sorted(part for part, builder in builders.items() if builder.size > room):
+            packed.append(builders.pop((account, day)).finish(question, account, suffix=f"/{place}"))
         writer = CloudTrailWriter(question.region, question.node, segment.incarnation)
         heads, days = dict(segment.heads), dict[str, int]()
         all_heads.append(heads)
@@ -140,12 +149,13 @@ def pack(question: PackRequest) -> PackResult:
                 if record.time:  # It is 0 if the node didn't know the time. Such a record joins the previous one's day.
                     days[account] = record.time // DAY
                 day = days.get(account, 0)
-                builder = builders.get((account, day)) or builders.setdefault((account, day), _FileBuilder(day))
+                if (builder := builders.get((account, day))) is None:
+                    builder = builders[account, day] = _FileBuilder(day, small_bytes)
                 builder.add(text, record)
                 count += 1
                 if count % RECORDS_PER_CHECK == 0:
                     _limit_summaries(builders.values())
-    packed = [builders.pop((account, day)).finish(question, account) for account, day in sorted(builders)]
+    packed += [builders.pop((account, day)).finish(question, account) for account, day in sorted(builders)]
     summaries = tuple(summary for _, summary in packed if summary is not None)
     return PackResult(
         tuple(file for file, _ in packed), all_heads[0], damaged, minimal, summaries, tuple(all_heads[1:])
@@ -169,8 +179,14 @@ def _render(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> tup
 class _FileBuilder:
     """Streams records into one gzip member without a timestamp, so that the output is reproducible."""
 
-    def __init__(self, day: int) -> None:
-        self.summary: FileSummaryBuilder | None = FileSummaryBuilder(day)
+    def __init__(self, day: int, small_bytes: int) -> None:
+        """A file with less JSON than `small_bytes`, which must not exceed `BUFFER_BYTES`, gets no summary."""
+        self.summary: FileSummaryBuilder | None = None
+        self.size = 0
+        self._day = day
+        self._small_bytes = small_bytes
+        self._unsummarised: list[tuple[int, int, bool]] | None = []
+        """While the file is small, each record's range in `_buffer`, and whether its event id is derived."""
         self._buffer = bytearray(b'{"Records":[')
         self._compressed: list[bytes] = []
         self._hash = sha256()
@@ -185,27 +201,37 @@ class _FileBuilder:
         return 0 if self.summary is None else self.summary.memory
 
     def add(self, text: bytes, record: AuditRecord) -> None:
-        if self.summary is not None:
-            try:
-                self.summary.add(text, has_derived_id=not record.event)
-            except Exception:  # noqa: BLE001  # A summary must never block its segment.
-                self.summary = None
         self._buffer += b"," + text if self._times else text
         self._times.append(record.time)
+        self.size += len(text)
+        if self._unsummarised is None:
+            self._summarise(text, not record.event)
+        else:
+            self._unsummarised.append((len(self._buffer) - len(text), len(self._buffer), not record.event))
+            if len(self._buffer) >= self._small_bytes:
+                earlier, self._unsummarised, self.summary = self._unsummarised, None, FileSummaryBuilder(self._day)
+                for begin, end, has_derived_id in earlier:
+                    self._summarise(bytes(self._buffer[begin:end]), has_derived_id)
         if len(self._buffer) >= BUFFER_BYTES:
             self._compress()
+
+    def _summarise(self, text: bytes, has_derived_id: bool) -> None:
+        if self.summary is not None:
+            try:
+                self.summary.add(text, has_derived_id=has_derived_id)
+            except Exception:  # noqa: BLE001  # A summary must never block its segment.
+                self.summary = None
 
     def _compress(self) -> None:
         self._hash.update(self._buffer)
         self._compressed.append(self._compressor.compress(self._buffer))
         self._buffer.clear()
 
-    def finish(self, question: PackRequest, account: str) -> tuple[PackedFile, PackedSummary | None]:
-        small = question.companions is not None and not self._compressed and len(self._buffer) < SMALL_BYTES
+    def finish(self, question: PackRequest, account: str, suffix: str = "") -> tuple[PackedFile, PackedSummary | None]:
         self._buffer += b"]}"
         self._compress()
         file = PackedFile(
-            name=_name(question, account, max(self._times), small=small),
+            name=_name(question, account, max(self._times), suffix, small=self._unsummarised is not None),
             content=b"".join((*self._compressed, self._compressor.flush())),
             account=account or NOBODY,
             sha256=self._hash.hexdigest(),
@@ -213,17 +239,17 @@ class _FileBuilder:
             oldest=min(self._times),
             newest=max(self._times),
         )
-        if self.summary is not None and not small:
+        if self.summary is not None:
             with suppress(Exception):
                 content = encode_summary(*self.summary.finish(base_name(file.name)))
                 return file, PackedSummary(file_summary_name(file.name), content)
         return file, None
 
 
-def _name(question: PackRequest, account: str, newest: int, *, small: bool) -> str:
+def _name(question: PackRequest, account: str, newest: int, suffix: str, *, small: bool) -> str:
     account = account or NOBODY
     moment = time.gmtime(newest // SECOND)
-    mark = _mark(f"{question.node}/{question.incarnation}/{question.segment}/{account}", small=small)
+    mark = _mark(f"{question.node}/{question.incarnation}/{question.segment}/{account}{suffix}", small=small)
     day, minute = time.strftime("%Y/%m/%d", moment), time.strftime("%Y%m%dT%H%MZ", moment)
     name = f"{account}_CloudTrail_{question.region}_{minute}_{mark}.json.gz"
     return f"AWSLogs/{account}/CloudTrail/{question.region}/{day}/{name}"

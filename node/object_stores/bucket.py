@@ -46,7 +46,6 @@ CREATES_BETWEEN_PROBES: Final = 100
 """A rate-limited probe is repeated after this many objects. Before each one, its retries would slow delivery down."""
 UNKNOWN_CONDITION: Final = frozenset({"NotImplemented", "InvalidArgument", "InvalidRequest", "UnsupportedArgument"})
 """Error codes with which a store may reject `If-None-Match`, besides status 501."""
-DENIED: Final = frozenset({"AccessDenied", "403 Forbidden"})
 KEY_HEADER: Final = "x-amz-server-side-encryption-aws-kms-key-id"
 KEY_CHARS_MAX: Final = 2_048
 ORDER_SAMPLE: Final = 500
@@ -212,7 +211,7 @@ class S3Bucket:
                 raise ObjectStoreFailed(reason_of(error)) from None
             return False
         except RequestRefused as refusal:
-            if str(refusal) not in DENIED:
+            if not refusal.is_denied:
                 raise
             return False
         return True
@@ -297,7 +296,7 @@ class S3Bucket:
             return False
         except RequestRefused as refusal:
             # Without s3:ListBucket, S3 responds to a request for a missing object with AccessDenied.
-            if str(refusal) in DENIED and not self._keeps_objects and self._can_read():
+            if refusal.is_denied and not self._keeps_objects and self._can_read():
                 return False
             raise _naming_permission(refusal, "s3:GetObject") from None
         is_same = found.meta["size"] == len(content) and metadata.items() <= found.attributes.items()
@@ -337,7 +336,7 @@ def first_names(pages: Iterable[Iterable[str]], prefix: str, *, after: str, coun
 
 
 def _naming_permission(refusal: RequestRefused, permission: str) -> RequestRefused:
-    if str(refusal) not in DENIED:
+    if not refusal.is_denied:
         return refusal
     return RequestRefused(f"{refusal}: the credentials need {permission}", refusal.status)
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from xml.etree import ElementTree as ET
 
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, StoredObject
-from keycluster.node.object_stores.bucket import DENIED, KEY_HEADER, S3Bucket
+from keycluster.node.object_stores.bucket import KEY_HEADER, S3Bucket
 
 
 class _Version(NamedTuple):
@@ -97,7 +97,7 @@ class FirstVersions(S3Bucket):
         except ET.ParseError:
             raise ObjectStoreFailed("its list of versions is malformed") from None
         except ObjectStoreFailed as error:
-            if str(error) in DENIED:
+            if error.is_denied:
                 raise ObjectStoreFailed(f"{error}: the credentials need s3:ListBucketVersions") from None
             raise
 

@@ -66,6 +66,7 @@ THREADS_MAX: Final = 16
 """The limit on a client's concurrent requests. It exceeds the callers' own concurrency, and is separate from the limit
 on disk threads, since a hung request holds its thread for a long time."""
 
+DENIED: Final = frozenset({"AccessDenied", "403 Forbidden"})
 CLOSED_TEXT: Final = "the store closed the connection without a response"
 
 _CODE = re.compile(r"<Code>(\w{1,100})</Code>")
@@ -108,7 +109,7 @@ class RequestRefused(ObjectStoreFailed):
     def __init__(self, reason: str, status: int) -> None:
         super().__init__(reason)
         self.status = status
-        self.is_denied = status == HTTPStatus.FORBIDDEN
+        self.is_denied = reason in DENIED
         self.is_throttled = status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
         self.is_transient = status == HTTPStatus.REQUEST_TIMEOUT or status >= HTTPStatus.TOO_MANY_REQUESTS
 

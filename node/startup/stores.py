@@ -63,7 +63,7 @@ def _check_encryption(store: "S3Bucket", start: NextStart) -> Iterator[Finding]:
 
 
 async def _contact(table: str, store: "S3Bucket", writes_probe: bool) -> list[Finding]:
-    from keycluster.node.object_stores.bucket import DENIED, PROBE_NAME  # noqa: PLC0415  # It needs the extra `s3`.
+    from keycluster.node.object_stores.bucket import PROBE_NAME  # noqa: PLC0415  # It needs the extra `s3`.
 
     findings = []
     has_probe = await store.has_probe()
@@ -76,7 +76,7 @@ async def _contact(table: str, store: "S3Bucket", writes_probe: bool) -> list[Fi
         try:
             await store.names("", after="", count=1)
         except ObjectStoreFailed as error:
-            if str(error) not in DENIED:
+            if not error.is_denied:
                 raise
             raise ObjectStoreFailed(f"{error}: the archive needs s3:ListBucket") from None
     elif store.warning:

@@ -12,6 +12,7 @@ from keycluster.cluster.environment import ObjectStore, ObjectStoreFailed, Objec
 from keycluster.node.audit.summaries import layout
 
 _BYTES_MAX: Final = 1_024
+_ARCHIVED: Final = "InvalidObjectState"
 
 
 class FirstFileMarks:
@@ -48,4 +49,6 @@ async def _exists(store: ObjectStore, name: str) -> bool:
         # S3 says so for a missing object, if the node may not list. Nodes that may not read summaries close no day.
         if failure.is_denied:
             return False
+        if str(failure) == _ARCHIVED:
+            return True
         raise

@@ -5,7 +5,7 @@
     Summaries/<account>/days-1/<region>/<year>/<month>/<day>/<the same>_<section>_<hash>.jsonl.gz    a large section
     Summaries/<account>/marks-1/<region>/<year>/<month>/<day>/<count>_<hash>_<attempt>.finished      a whole day's
     Summaries/<account>/marks-1/<region>/<year>/<month>/<day>/<minute>_<mark>.late                   a late log file
-    Summaries/closed-1/<region>/<year>-<month>-<day>                                                 a closed day
+    Summaries/closed-1/<region>/<year>-<month>-<day>.closed                                          a closed day
 
 The 1 is the format's version. Summaries are never overwritten, so another format needs other names.
 """
@@ -79,7 +79,8 @@ def _of_log_file(log_name: str, kind: str, suffix: str) -> str:
 def closure_name(log_folder: str) -> str:
     """Returns the name of the object that closes a directory's day, for all accounts."""
     _, _, _, region, *day = log_folder.removesuffix("/").split("/")
-    return f"{CLOSURES}{region}/{'-'.join(day)}"
+    # Without the suffix, a listing would take the empty object for a directory.
+    return f"{CLOSURES}{region}/{'-'.join(day)}.closed"
 
 
 def finished_mark_name(summary_name: str) -> str:

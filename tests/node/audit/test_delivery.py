@@ -382,10 +382,10 @@ async def test_only_a_large_file_has_a_summary_and_its_name_says_so(nursery, aut
     assert (ACCOUNTS[0] in large, summaries) == (True, [file_summary_name(large)])
 
 
-def test_a_batch_is_no_larger_than_a_full_segment():
-    half = SEGMENT_BYTES_MAX // 2
-    sizes = {("a", 1): 3 * half, ("b", 1): half, ("c", 1): half, ("d", 1): 1}
-    assert [[name for name, _ in batch] for batch in new_batches(sizes)] == [["a"], ["b", "c"], ["d"]]
+def test_a_batch_has_a_limit_and_a_full_segment_is_packed_by_itself():
+    most = SEGMENT_BYTES_MAX * 5 // 8
+    sizes = {("a", 1): most, ("b", 1): SEGMENT_BYTES_MAX, ("c", 1): most, ("d", 1): most, ("e", 1): most}
+    assert sorted("".join(name for name, _ in batch) for batch in new_batches(sizes)) == ["acd", "b", "e"]
 
 
 @pytest.mark.slow
@@ -414,6 +414,26 @@ async def test_a_batch_is_stored_once_and_announced_after_a_crash_at_any_step(au
         if not was_gone:
             break
     assert operations > 10
+
+
+async def test_a_delivered_segment_that_could_not_be_deleted_costs_its_next_batch_nothing(
+    nursery, autojump_clock, monkeypatch
+):
+    disk, store, remove = CrashDisk(1), SimObjectStore(1), MountedDisk.remove
+
+    def failing(mounted, path):
+        if path.name == segment_name("c", 1):
+            raise OSError(5, "Input/output error")
+        remove(mounted, path)
+
+    lives = await processes(nursery, disk, store=store)
+    for number, removal in ((1, failing), (2, remove)):
+        monkeypatch.setattr(MountedDisk, "remove", removal)
+        for life in lives:
+            await life.write(number, number + 1)
+            life.spool.cut()
+        assert await lives[0].delivery.deliver() == (removal is remove)
+    assert [len(records) for records in delivered(store).values()] == [2] * 3 * len(ACCOUNTS)
 
 
 async def test_a_segment_that_cannot_be_packed_leaves_its_batch(nursery, autojump_clock):

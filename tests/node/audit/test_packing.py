@@ -10,8 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.node.audit import packing
 from keycluster.node.audit.frames import encode_frame
-from keycluster.node.audit.packing import PackRequest, PackResult, pack
+from keycluster.node.audit.packing import Companion, PackRequest, PackResult, pack
 from keycluster.node.audit.record import VERSION, AuditRecord, RecordedCaller, RequestOrigin
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit_tools.checking.record_chains import breaks_in, pieces_in
@@ -46,6 +47,31 @@ def delivered(*records: AuditRecord) -> tuple[list[dict], int]:
     pieces, count = pieces_in(file.name, content)
     assert (count, list(breaks_in(pieces))) == (len(records), [])
     return json.loads(content)["Records"], result.minimal_records
+
+
+def batch(*segments: list[AuditRecord]) -> PackResult:
+    first, *others = (encode_frame(list(map(msgspec.msgpack.encode, records))) for records in segments)
+    companions = tuple(Companion(f"life{number}", content, {}) for number, content in enumerate(others))
+    return pack(PackRequest("us-east-1", "n1", "life", 1, first, {}, companions))
+
+
+def test_small_files_take_none_of_the_memory_for_summaries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(packing, "FILE_MEMORY_MAX", 200_000)
+    busy = [record(number, parameters=(f"alias/{number % 20}",), version=VERSION) for number in range(1, 1_000)]
+    quiet = [msgspec.structs.replace(busy[0], account=f"{number:012}") for number in range(1, 1_200)]
+    assert [summary.name.split("/")[1] for summary in batch(busy + quiet).summaries] == [ACCOUNT]
+
+
+def test_a_batch_has_no_larger_file_than_a_full_segment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(packing, "FILE_BYTES_MAX", 500_000)
+    busy = [record(number, version=VERSION) for number in range(1, 401)]
+    quiet = msgspec.structs.replace(busy[0], account="444455556666")
+    files = batch(*[[*busy, quiet]] * 4).log_files
+    assert len({file.name for file in files}) == len(files) > 2
+    assert max(len(gzip.decompress(file.content)) for file in files) <= 600_000
+    assert [file.records for file in files if file.account != ACCOUNT] == [4]
+    pieces = [piece for file in files[:-1] for piece in pieces_in(file.name, gzip.decompress(file.content))[0]]
+    assert ([(piece.first, piece.last) for piece in pieces], list(breaks_in(pieces))) == ([(1, 400)] * 4, [])
 
 
 def test_records_of_0_2_0_are_rendered_as_it_did() -> None:

@@ -27,9 +27,11 @@ from keycluster.node.audit_tools.lookup.merge_process import merge
 from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.reading.trail_days import TrailDays
+from keycluster.node.object_stores.s3_client import RequestRefused
 from keycluster.node.system.helper_process import open_helper
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.environment.helpers import SimHelpers
+from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 
 ACCOUNT, REGION, DAY, SPOOL = "111122223333", "us-east-1", 20_000, Path("/audit")
 OLDEST, FINISHED = "2024/10/03", "2024/10/04"
@@ -118,6 +120,28 @@ def test_a_day_is_listed_until_a_node_of_version_7_has_closed_it_or_a_later_one(
     assert FINISHED not in trail.listed_days()
     assert trail.deliver()
     assert FINISHED in trail.listed_days()
+
+
+@pytest.mark.slow
+def test_the_command_finishes_days_in_a_bucket(trail, monkeypatch):
+    trail.merge(DAY + 1)
+    without_proxies(monkeypatch)
+    with moto_server("trail") as address:
+        for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}.items():
+            monkeypatch.setenv(name, value)
+        s3 = s3_client(address)
+        for path in filter(Path.is_file, trail.root.rglob("*")):
+            s3.put_object(Bucket="trail", Key=str(path.relative_to(trail.root)), Body=path.read_bytes())
+        assert main(["audit", "summarise", "s3://trail"]) == 0
+        assert sum(one["Key"].endswith(".finished") for one in s3.list_objects_v2(Bucket="trail")["Contents"]) == 2
+
+
+@pytest.mark.parametrize("code", ["InvalidAccessKeyId", "InvalidObjectState"])
+def test_only_a_missing_permission_is_taken_for_an_open_day(trail, code):
+    trail.merge()
+    trail.read_failure = RequestRefused(code, 403)
+    trail.deliver()
+    trail.listed_days()
 
 
 def test_a_late_file_is_marked_first_and_its_day_is_listed_until_the_next_merge(trail):
