@@ -652,6 +652,10 @@ class ObjectTooLarge(Exception):
     """The object is larger than the reader's `bytes_max`."""
 
 
+ARCHIVED: Final = "InvalidObjectState"
+"""The message of `ObjectStoreFailed` for an object in cold storage."""
+
+
 class ObjectStoreFailed(Exception):
     """The store rejected a request, timed out or is unreachable. The message says which, and contains no secrets."""
 

@@ -267,8 +267,10 @@ class Delivery:
 
     async def _try_all(self, opened: int) -> str | None:
         """Delivers the closed segments, and returns the first error or None. Starts no more after the store fails."""
+        found = await self._scan_spool()
+        # After the listing, or a process that has just started would seem to have ended.
         open_ones = {**self._others(), self._spool.incarnation: opened}
-        closed = [one for one in await self._scan_spool() if one[1] < open_ones.get(one[0], inf)]
+        closed = [one for one in found if one[1] < open_ones.get(one[0], inf)]
         self._alone.intersection_update(closed)
         of_store, of_segments = list[str](), list[str]()
 

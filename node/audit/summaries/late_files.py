@@ -8,11 +8,10 @@ however long the upload takes. The segment stays in the spool until then, so a c
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from keycluster.cluster.environment import ObjectStore, ObjectStoreFailed, ObjectTooLarge
+from keycluster.cluster.environment import ARCHIVED, ObjectStore, ObjectStoreFailed, ObjectTooLarge
 from keycluster.node.audit.summaries import layout
 
 _BYTES_MAX: Final = 1_024
-_ARCHIVED: Final = "InvalidObjectState"
 
 
 class FirstFileMarks:
@@ -49,6 +48,6 @@ async def _exists(store: ObjectStore, name: str) -> bool:
         # S3 says so for a missing object, if the node may not list. Nodes that may not read summaries close no day.
         if failure.is_denied:
             return False
-        if str(failure) == _ARCHIVED:
+        if str(failure) == ARCHIVED:
             return True
         raise

@@ -8,13 +8,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import date
 from typing import Final
 
+from keycluster.cluster.environment import ARCHIVED
 from keycluster.node.audit.digests.signing_key import PUBLIC_KEYS
 from keycluster.node.audit_tools.checking.removal_notes import Note, notes_in
 from keycluster.node.audit_tools.reading.sources import DIGESTS, RECORDS, FileTooLarge, Source, Span, spans_of
 
 KEY_BYTES_MAX: Final = 65_536
-ARCHIVED: Final = "InvalidObjectState"
-"""S3's error for an object in cold storage."""
 
 
 class TrailFiles:

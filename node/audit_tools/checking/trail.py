@@ -19,7 +19,6 @@ import re
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
@@ -28,6 +27,7 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
+from keycluster.cluster.environment import ARCHIVED
 from keycluster.node.audit_tools.checking.digest_chain import DIGEST, check_digests, time_of
 from keycluster.node.audit_tools.checking.digest_files import (
     FILE_BYTES_MAX,
@@ -269,9 +269,14 @@ class _Check:
         )
         count = max(EARLIER_FILES, sum(self._since - time <= DELIVERED_WITHIN for time, _ in earlier))
         for name in (*(name for _, name in earlier[:count]), *self._files.undated(prefix)):
-            with suppress(FileDamaged, FileTooLarge):
+            try:
                 content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
                 yield from pieces_in(name, FileParts(partial(unpack_blocks, content), damaged=FileDamaged))[0]
+            except (FileDamaged, FileTooLarge):
+                continue
+            except OSError as error:  # Files of 1970 may be of any age.
+                if error.strerror != ARCHIVED:
+                    raise
 
     def _read_log(
         self, region: str, name: str, expected: str | None, summaries: SummaryCheck | None

@@ -18,7 +18,14 @@ import trio
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from keycluster.cluster.backoff import Backoff
-from keycluster.cluster.environment import NO_METADATA, ObjectStore, ObjectStoreFailed, ObjectTooLarge, StoredObject
+from keycluster.cluster.environment import (
+    ARCHIVED,
+    NO_METADATA,
+    ObjectStore,
+    ObjectStoreFailed,
+    ObjectTooLarge,
+    StoredObject,
+)
 from keycluster.node.audit_tools.reading.sources import FileTooLarge, SourceFailed, Span, metadata_beside
 
 T = TypeVar("T")
@@ -148,7 +155,7 @@ class BucketSource:
         try:
             found = self._answer(request, name)
         except OSError as error:
-            self._failures += error.errno == EIO
+            self._failures += error.errno == EIO and error.strerror != ARCHIVED
             if self._failures >= FAILURES_MAX:
                 raise SourceFailed(f"{self._bucket}: {error.strerror}") from None
             raise

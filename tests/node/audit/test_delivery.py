@@ -436,6 +436,24 @@ async def test_a_delivered_segment_that_could_not_be_deleted_costs_its_next_batc
     assert [len(records) for records in delivered(store).values()] == [2] * 3 * len(ACCOUNTS)
 
 
+async def test_a_process_that_starts_while_the_spool_is_listed_keeps_its_open_segment(
+    nursery, autojump_clock, monkeypatch
+):
+    disk, others, listed = CrashDisk(1), {}, MountedDisk.list
+
+    def slow_listing(mounted, folder):
+        if not others:
+            others["b"] = 1
+            disk.append(SPOOL / segment_name("b", 1), 0, encode_frame([]))
+        return listed(mounted, folder)
+
+    life = Life(disk, "a", others=others.copy)
+    await nursery.start(life.spool.run)
+    monkeypatch.setattr(MountedDisk, "list", slow_listing)
+    assert await life.delivery.deliver()
+    assert spooled(disk) == [segment_name("b", 1)]
+
+
 async def test_a_segment_that_cannot_be_packed_leaves_its_batch(nursery, autojump_clock):
     class Choosy(SimHelpers):
         async def run(self, module: str, question: bytes) -> bytes:

@@ -58,8 +58,12 @@ def test_printed_head_is_read_again(
     async def ask(limit: int, marker: str | None = None, **_: object) -> admin.ListAuditHeadsResponse:
         return await heads(trail.region, limit=limit, marker=marker)
 
+    async def find(name: str) -> SimpleNamespace:
+        return SimpleNamespace(accounts=[SimpleNamespace(account={"customer": ACCOUNT}[name])])
+
     def with_client(options: object, act: Callable[[Any], Awaitable[Any]]) -> Any:
-        return trio.run(act, SimpleNamespace(list_audit_heads=ask, paginate=partial(KeyClient.paginate, None)))
+        paginate = partial(KeyClient.paginate, None)
+        return trio.run(act, SimpleNamespace(list_audit_heads=ask, list_accounts=find, paginate=paginate))
 
     monkeypatch.setattr(verify, "with_client", with_client)
     monkeypatch.setattr(verify, "read_region", lambda path, region: SimpleNamespace(region=REGION))
@@ -79,6 +83,9 @@ def test_printed_head_is_read_again(
         assert main(["audit", "head", "--endpoints", "any", *options]) == 0
         (tmp_path / "head.json").write_text(printed := capsys.readouterr().out)
         assert (main(checked), OTHER_ACCOUNT in printed) == (status, bool(status))
+    capsys.readouterr()
+    assert main(["audit", "head", "--endpoints", "any", "--account", "customer"]) == 0
+    assert capsys.readouterr().out == printed
     digests(tmp_path / "copy")[-1].unlink()
     assert main(checked) == 1
     assert main(["audit", "head", "--endpoints", "any", "--account", "9" * 12]) == 1

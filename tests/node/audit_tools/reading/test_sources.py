@@ -13,8 +13,8 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.environment import ObjectStoreFailed
-from keycluster.node.audit_tools.checking.files import ARCHIVED, public_keys
+from keycluster.cluster.environment import ARCHIVED, ObjectStoreFailed
+from keycluster.node.audit_tools.checking.files import public_keys
 from keycluster.node.audit_tools.reading import buckets
 from keycluster.node.audit_tools.reading.buckets import AHEAD, FAILURES_MAX, BucketSource, event_loop
 from keycluster.node.audit_tools.reading.files import Period, list_files
@@ -158,6 +158,14 @@ def test_a_reader_outlasts_throttling_but_not_for_ever(slow_s: float) -> None:
         else:
             with pytest.raises(OSError, match="SlowDown"):
                 source.read("file", 10)
+
+
+def test_files_in_cold_storage_are_no_outage(loop: BlockingPortal) -> None:
+    reader = MemoryReader({})
+    reader.failure, source = ARCHIVED, BucketSource(reader, loop)
+    for _ in range(2 * FAILURES_MAX):
+        with pytest.raises(OSError, match=ARCHIVED):
+            source.read("file", 10)
 
 
 def test_public_keys_in_cold_storage_matter_only_if_no_other_is_left(loop: BlockingPortal) -> None:
