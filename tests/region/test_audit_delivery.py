@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from keycluster import SyncKeyClient
 from tests.support.node.system.s3_server import CREDENTIALS, SECRET, misbehaving, without_proxies
 from tests.support.region.machines import Machines
 from tests.support.waiting import wait_for
@@ -48,7 +49,15 @@ def test_records_arrive_after_an_outage(machines: Machines, monkeypatch: pytest.
         wait_for(lambda: refused in machines.log("a1"))
         store.does = ""
         wait_for(lambda: "CreateKey" in events(dict(store.objects)))
-        wait_for(lambda: any(name.startswith("/trail/kms/Summaries/") for name in dict(store.objects)))
+        with SyncKeyClient.from_endpoints(machines.endpoints) as client:
+            key = client.create_key().key_metadata.key_id
+
+            def has_summary() -> bool:  # Only a large file gets one.
+                for _ in range(50):
+                    client.encrypt(key_id=key, plaintext=b"x", encryption_context={"filler": "x" * 4_000})
+                return any(name.startswith("/trail/kms/Summaries/") for name in dict(store.objects))
+
+            wait_for(has_summary)
         wait_for(lambda: "audit delivery has recovered" in machines.log("a1"))
         assert machines.stop("a1") == 0
     assert machines.log("a1").count(refused) == 1
