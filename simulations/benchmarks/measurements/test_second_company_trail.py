@@ -144,7 +144,8 @@ def lags(minio, files):
     for name in Random(0).sample(sorted(files), min(FILES_SAMPLED, len(files))):
         content = gzip.decompress(minio.s3.get_object(Bucket="trail", Key=name)["Body"].read())
         for record in json.loads(content)["Records"]:
-            if record["eventName"] == "GenerateDataKey":
+            # A node that isn't serving may not know the time.
+            if record["eventName"] == "GenerateDataKey" and not record["eventTime"].startswith("1970"):
                 yield (files[name] - datetime.fromisoformat(record["eventTime"])).total_seconds()
 
 
@@ -187,8 +188,8 @@ async def test_the_trail_of_the_second_company(tmp_path, monkeypatch):
         print(f"new objects: {dict(kinds)}; requests: {requests:,}")
         other_objects = (24 * HOURLY_OBJECTS + MERGED_OBJECTS) * ACCOUNTS
         objects = (kinds["CloudTrail"] + kinds["files-1"]) * DAY_S / SECONDS + other_objects
-        delivering = (requests - kinds["CloudTrail-Digest"]) * DAY_S / SECONDS
-        print(f"a day: {objects:,.0f} objects; {delivering + other_objects:,.0f} requests without merges' reads")
+        # Nodes list the last seven days once a day and after their start, so this run's requests can't be scaled.
+        print(f"a day: {objects:,.0f} objects")
         lag = sorted(lags(minio, files))
         print(f"lag: median {lag[len(lag) // 2]:.0f} s, p99 {quantiles(lag, n=100)[-1]:.0f} s, most {lag[-1]:.0f} s")
         wall, cpu = await trio.to_thread.run_sync(time_merge, endpoints.region)
