@@ -20,6 +20,7 @@ import pytest
 import trio
 
 from keycluster import Credentials, KeyClient, read_endpoints
+from keycluster.client.errors import NodesUnreachable
 from keycluster.cluster.environment import Bucket
 from keycluster.node.audit.lookup_messages import MergeTask
 from keycluster.node.audit_tools.lookup.merge_process import merge
@@ -38,6 +39,7 @@ ACCOUNTS = int(os.environ.get("SECOND_COMPANY_ACCOUNTS", "1000"))
 KEYS, CALLS_PER_S, NODES, PROCESSES = 20, 200, ("n1", "n2", "n3"), 4
 CLIENTS = 24
 """Each has its own connection to each node, so that all processes get calls."""
+LOGINS_MAX = 20
 DAY_S, OBJECTS_A_DAY_MAX, FILES_SAMPLED = 86_400, 1_000_000, 500
 HOURLY_OBJECTS, MERGED_OBJECTS = 2, 7
 """An account's digest and signature, and its five interim summaries, day summary and mark. No short run has a day's."""
@@ -53,6 +55,14 @@ class Region(ArchivedRegion):
         self.configure(name, az=f"room-{name}", processes=PROCESSES, settings=self._settings)
 
 
+async def connect(stack, endpoints, timeout=120):
+    """Repeats a login that times out, as it does on a busy machine."""
+    for _ in range(LOGINS_MAX - 1):
+        with suppress(NodesUnreachable):
+            return await stack.enter_async_context(KeyClient(endpoints, timeout=timeout))
+    return await stack.enter_async_context(KeyClient(endpoints, timeout=timeout))
+
+
 async def create_company(endpoints):
     """Returns the credentials of the platform's role, and the customers' keys."""
     keys, numbers = [], iter(range(ACCOUNTS))
@@ -61,7 +71,8 @@ async def create_company(endpoints):
         for number in numbers:
             new = await operator.create_account(name=f"customer-{number}")
             root = Credentials(new.access_key_id, new.secret_access_key)
-            async with KeyClient(replace(endpoints, credentials=root), timeout=120) as customer:
+            async with AsyncExitStack() as stack:
+                customer = await connect(stack, replace(endpoints, credentials=root))
                 for _ in range(KEYS):
                     keys.append(arn := (await customer.create_key()).key_metadata.arn)
                     await customer.create_grant(key_id=arn, grantee_principal=role, operations=["GenerateDataKey"])
@@ -110,7 +121,7 @@ async def make_calls(endpoints, keys, seconds):
             active.release()
 
     async with AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(KeyClient(endpoints, timeout=30)) for _ in range(CLIENTS)]
+        clients = [await connect(stack, endpoints, timeout=30) for _ in range(CLIENTS)]
         targets, began = [client.at(node) for client in clients for node in NODES], trio.current_time()
         async with trio.open_nursery() as nursery:
             for number in range(seconds * CALLS_PER_S):
@@ -185,7 +196,7 @@ async def test_the_trail_of_the_second_company(tmp_path, monkeypatch):
         new = {name: moment for name, moment in after.items() if name not in before}
         kinds = Counter(name.split("/")[3] for name in new if name.count("/") > 3)
         files = {name: moment for name, moment in new.items() if "/CloudTrail/" in name}
-        print(f"new objects: {dict(kinds)}; requests: {requests:,}")
+        print(f"new objects: {dict(kinds)}; requests, with the nodes' check of the last seven days: {requests:,}")
         other_objects = (24 * HOURLY_OBJECTS + MERGED_OBJECTS) * ACCOUNTS
         objects = (kinds["CloudTrail"] + kinds["files-1"]) * DAY_S / SECONDS + other_objects
         # Nodes list the last seven days once a day and after their start, so this run's requests can't be scaled.
