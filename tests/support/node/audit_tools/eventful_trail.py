@@ -112,7 +112,8 @@ class Node:
         self._spools[1].cut()
         self._crash_rate = crash_rate
         with trio.CancelScope() as self._delivering:
-            assert await self._delivery.deliver()
+            while not await self._delivery.deliver():  # After several crashes, `create` may refuse every name.
+                assert "already have the names" in self._delivery.failure
         if self._delivering.cancel_called:
             self._life.cancel()
             await trio.sleep(1)
