@@ -21,7 +21,7 @@ from tests.support.node.hsm.member_processes import member_processes
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 SESSION = Attributes("", b"", msgpack.encode(Extra(is_session_key=True)))
-THREADS, POLLS = 16, 100
+THREADS, POLLS = 8, 100
 
 
 def churn(client, count):
