@@ -36,7 +36,7 @@ async def measure(members, client):
     """Each poll follows a change, so that no cache answers it."""
     cluster, polls = members.cluster.hsm, []
     await trio.sleep(3 * SWEEP_S)
-    async with cluster.officer.link(cluster.members[0]) as link:
+    async with cluster.link(0) as link:
         for _ in range(POLLS):
             churn(client, 1)
             began = time.perf_counter()
