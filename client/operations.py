@@ -1416,6 +1416,7 @@ class Operations(Calls):
         next_token: str | None = None,
         group_by_role: bool | None = None,
         no_summaries: bool | None = None,
+        in_all_accounts: bool | None = None,
         timeout: float | None = None,
     ) -> trail.LookupEventsResponse:
         """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
@@ -1439,6 +1440,7 @@ class Operations(Calls):
             next_token=next_token,
             group_by_role=group_by_role,
             no_summaries=no_summaries,
+            in_all_accounts=in_all_accounts,
         )
         return await self._call(_LOOKUP_EVENTS, request, timeout)
 
@@ -1449,10 +1451,14 @@ class Operations(Calls):
         limit: int | None = None,
         marker: str | None = None,
         no_summaries: bool | None = None,
+        only_month: bool | None = None,
+        by_owner: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
         """Reports the account's monthly usage, costs and `omissions` (paginated). Poll while `status.is_running`."""
-        request = trail.GetUsageRequest(month=month, limit=limit, marker=marker, no_summaries=no_summaries)
+        request = trail.GetUsageRequest(
+            month=month, limit=limit, marker=marker, no_summaries=no_summaries, only_month=only_month, by_owner=by_owner
+        )
         return await self._call(_GET_USAGE, request, timeout)
 
     async def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:

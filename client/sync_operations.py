@@ -1423,6 +1423,7 @@ class SyncOperations(BlockingMethods[Operations]):
         next_token: str | None = None,
         group_by_role: bool | None = None,
         no_summaries: bool | None = None,
+        in_all_accounts: bool | None = None,
         timeout: float | None = None,
     ) -> trail.LookupEventsResponse:
         """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
@@ -1447,6 +1448,7 @@ class SyncOperations(BlockingMethods[Operations]):
                 next_token=next_token,
                 group_by_role=group_by_role,
                 no_summaries=no_summaries,
+                in_all_accounts=in_all_accounts,
                 timeout=timeout,
             ),
             timeout,
@@ -1459,12 +1461,20 @@ class SyncOperations(BlockingMethods[Operations]):
         limit: int | None = None,
         marker: str | None = None,
         no_summaries: bool | None = None,
+        only_month: bool | None = None,
+        by_owner: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
         """Reports the account's monthly usage, costs and `omissions` (paginated). Poll while `status.is_running`."""
         return self._run(
             lambda client: client.get_usage(
-                month=month, limit=limit, marker=marker, no_summaries=no_summaries, timeout=timeout
+                month=month,
+                limit=limit,
+                marker=marker,
+                no_summaries=no_summaries,
+                only_month=only_month,
+                by_owner=by_owner,
+                timeout=timeout,
             ),
             timeout,
         )

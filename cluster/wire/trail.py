@@ -68,6 +68,9 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     the trail's summaries have those counts."""
     no_summaries: bool | None = None
     """Reads the trail's files instead of their summaries, which aren't signed."""
+    in_all_accounts: bool | None = None
+    """Says that the caller repeats this search in every account. The response then leaves out the copies of calls that
+    the search finds in their own account's trail, and has `doubts`."""
 
 
 class EventResource(Shape, frozen=True, kw_only=True):
@@ -163,6 +166,8 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     """The node whose deliveries limit `complete_until`."""
     accounts: tuple[str, ...] = ()
     """The accounts whose trails were searched. That of `000000000000` has the region's custody changes."""
+    doubts: tuple[str, ...] = ()
+    """With `in_all_accounts`: omissions that apply only if every account reports them, such as an unknown caller."""
 
 
 class ReportStatus(Shape, frozen=True, kw_only=True):
@@ -190,6 +195,10 @@ class GetUsageRequest(Shape, frozen=True, kw_only=True):
     """The previous response's `next_marker`."""
     no_summaries: bool | None = None
     """Counts the trail's files instead of their summaries, which aren't signed."""
+    only_month: bool | None = None
+    """Counts only `month`, which is up to twelve times as fast."""
+    by_owner: bool | None = None
+    """Counts a successful call with a key for the key's account, instead of the caller's. Check `is_by_owner`."""
 
 
 class OperationUsage(Shape, frozen=True, kw_only=True):
@@ -241,7 +250,7 @@ class GetUsageResponse(Shape, frozen=True, kw_only=True):
     month: str
     """The month that `operations`, `keys`, `bill` and `remarks` are about."""
     months: tuple[MonthUsage, ...] = ()
-    """The totals of the last twelve months, oldest first."""
+    """The totals of the last twelve months, oldest first. With `only_month`, they may be just that month's."""
     currency: str | None = None
     operations: tuple[OperationUsage, ...] = ()
     keys: tuple[KeyUsage, ...] = ()
@@ -256,6 +265,8 @@ class GetUsageResponse(Shape, frozen=True, kw_only=True):
     """The number of damaged files, whose calls are missing."""
     omissions: tuple[str, ...] = ()
     """The calls that the month lacks, or may lack. Unless this is empty, the numbers and the bill may be too low."""
+    is_by_owner: bool = False
+    """Whether `by_owner` applied. A node of release 0.6.0 ignores it."""
 
 
 class VerifyTrailRequest(Shape, frozen=True, kw_only=True):

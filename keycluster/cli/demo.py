@@ -31,8 +31,9 @@ from keycluster.cli.common.trail_files import ReadProgress
 from keycluster.cli.dev.directory import OBJECTS
 from keycluster.cluster.command_failure import INTERRUPTED
 from keycluster.node.audit_tools.reading.files import list_files
-from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, search
+from keycluster.node.audit_tools.reading.query import Query, search
 from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.node.audit_tools.reading.time_order import MatchedRecord
 
 REGION = "us-east-1"
 FILE_BYTES = 64 * 1024 * 1024

@@ -13,7 +13,8 @@ def csv_cell(value: object) -> str:
         return ""
     if isinstance(value, int | float | Decimal):
         return str(value)
-    text = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in str(value))
+    if not (text := str(value)).isprintable():
+        text = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
     # Where the list separator is a semicolon, a spreadsheet starts a new cell after each one.
     return ";".join(f"'{part}" if _is_formula(part) else part for part in text.split(";"))
 

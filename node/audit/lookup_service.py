@@ -2,7 +2,7 @@
 
 Decompressing and parsing hold the GIL, so none of it happens in the node's own process. One long-lived helper runs
 searches, a page at a time, and accounts take turns. A report reads all of an account's files, so it is computed in the
-background by a process of its own, and cached. Callers get the cached report while a newer one is computed.
+background by another helper, and cached. Callers get the cached report while a newer one is computed.
 """
 
 import math
@@ -72,6 +72,10 @@ REPORTS_WAITING_MAX: Final = 64
 FRESH_S_MIN: Final = 10.0
 FRESH_FACTOR: Final = 10
 """A report is recomputed only after this many times the time that it took, so polling can't keep a core busy."""
+BURST_S: Final = 600.0
+"""An account has many usage reports, by month and by owner. Their pauses add up, and delay the next beyond this sum."""
+LINGER_S: Final = 2.0
+"""A report's process waits this long for another. Starting one takes longer than a small account's bill."""
 _ENTRY_BYTES: Final = 1_024
 
 OWN_FILES_TEXT: Final = (
@@ -113,7 +117,9 @@ class _Report:
     progress: Progress = field(default_factory=lambda: Progress(0, 0))
 
 
-_ReportName = tuple[str, type, bool]
+_ReportName = tuple[object, ...]
+_QueuedReport = tuple[CountUsage | Verify, _Report, PendingReply[tuple[dict[str, bytes] | Failed, float]]]
+"""Its result comes with the seconds that it took."""
 _QueuedSearch = tuple[Search, float, PendingReply[Reply]]
 """A search, its time of arrival, and its result."""
 
@@ -140,11 +146,14 @@ class TrailLookup:
         self._send_report, self._due_reports = trio.open_memory_channel[tuple[CountUsage | Verify, _Report]](
             REPORTS_WAITING_MAX
         )
+        self._send_turn, self._turns = trio.open_memory_channel[_QueuedReport](0)
         self._locks = WeakValueDictionary[tuple[str, str], trio.Lock]()
         self._reports: dict[_ReportName, _Report] = {}
         """The reports by account and kind, least recently used first."""
         self._paused_until: dict[_ReportName, float] = {}
         """The earliest start of the next report, by account and kind. It outlasts a replaced or evicted report."""
+        self._busy_until: dict[_ReportName, float] = {}
+        """The end of the sum of pauses, by `_budget_of`."""
         self._report_slots = trio.Semaphore(limits.reports)
 
     async def ask(self, question: bytes) -> bytes:
@@ -161,6 +170,8 @@ class TrailLookup:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_searches)
+            for _ in range(self._limits.reports):
+                nursery.start_soon(self._run_reports)
             task_status.started()
             async for question, report in self._due_reports:
                 nursery.start_soon(self._refresh, question, report)
@@ -268,6 +279,7 @@ class TrailLookup:
         if report.days != days:
             report.yields_until = now + FRESH_S_MIN
         starts_at = max(self._paused_until.get(name, now), report.yields_until if report.days == days else now)
+        starts_at = max(starts_at, self._busy_until.get(_budget_of(question), now) - BURST_S)
         if may_refresh and report.running is None and now >= starts_at:
             if sum(other.running is not None for other in self._reports.values()) >= REPORTS_WAITING_MAX:
                 raise ThrottlingException("Too many audit reports are waiting at this node.")
@@ -298,11 +310,14 @@ class TrailLookup:
 
     async def _refresh(self, question: CountUsage | Verify, report: _Report) -> None:
         try:
-            async with self._lock(question.account, "report"), self._report_slots:
-                begun = trio.current_time()
-                outcome = await self._compute(question, report)
-            ended = trio.current_time()
-            pause = max(FRESH_S_MIN, FRESH_FACTOR * (ended - begun))
+            async with self._lock(question.account, "report"):
+                result = PendingReply[tuple[dict[str, bytes] | Failed, float]]()
+                await self._send_turn.send((question, report, result))
+                outcome, seconds = await result.wait()
+            ended, budget = trio.current_time(), _budget_of(question)
+            pause = max(FRESH_S_MIN, FRESH_FACTOR * seconds)
+            self._busy_until = {name: until for name, until in self._busy_until.items() if until > ended}
+            self._busy_until[budget] = self._busy_until.get(budget, ended) + FRESH_FACTOR * seconds
             self._paused_until = {name: until for name, until in self._paused_until.items() if until > ended}
             self._paused_until[_name_of(question)] = ended + pause
             if isinstance(outcome, Failed):
@@ -317,27 +332,49 @@ class TrailLookup:
             if running is not None:
                 running.set()
 
-    async def _compute(self, question: CountUsage | Verify, report: _Report) -> dict[str, bytes] | Failed:
-        parts: dict[str, bytes] = {}
+    async def _run_reports(self) -> None:
+        """Computes one report at a time. Those that follow each other closely share a process."""
+        async for queued in self._turns:
+            async with self._report_slots:
+                await self._compute_some(queued)
+
+    async def _compute_some(self, first: _QueuedReport) -> None:
+        queued: _QueuedReport | None = first
+        begun = trio.current_time()
         try:
-            with trio.fail_after(REPORT_S_MAX):
-                async with self._helper() as helper:
-                    await helper.send(self._task(question))
-                    while True:
-                        match _REPLY.decode(await helper.receive()):
-                            case Progress() as progress:
-                                report.progress = progress
-                            case ReportPart(name, content):
-                                parts[name] = content
-                            case Failed() as failure:
-                                return failure
-                            case Finished():
-                                return parts
+            async with self._helper() as helper:
+                while queued is not None:
+                    question, report, result = queued
+                    with trio.fail_after(REPORT_S_MAX):
+                        outcome = await self._compute(helper, question, report)
+                    result.answer((outcome, trio.current_time() - begun))
+                    queued, is_awaited = None, self._report_slots.statistics().tasks_waiting
+                    if not (isinstance(outcome, Failed) or helper.is_outdated or is_awaited):
+                        with trio.move_on_after(LINGER_S):
+                            queued, begun = await self._turns.receive(), trio.current_time()
         except trio.TooSlowError:
             text = f"The report takes more than {REPORT_S_MAX / 60:.0f} minutes. Ask an operator to compute it."
-            return Failed(OperationNotPermittedException.code, text)
-        except HelperFailed as failure:
-            return Failed(KMSInternalException.code, FAILED_TEXT, str(failure))
+            failure = Failed(OperationNotPermittedException.code, text)
+        except HelperFailed as error:
+            failure = Failed(KMSInternalException.code, FAILED_TEXT, str(error))
+        if queued is not None:
+            queued[2].answer((failure, trio.current_time() - begun))
+
+    async def _compute(
+        self, helper: HelperProcess, question: CountUsage | Verify, report: _Report
+    ) -> dict[str, bytes] | Failed:
+        parts: dict[str, bytes] = {}
+        await helper.send(self._task(question))
+        while True:
+            match _REPLY.decode(await helper.receive()):
+                case Progress() as progress:
+                    report.progress = progress
+                case ReportPart(name, content):
+                    parts[name] = content
+                case Failed() as failure:
+                    return failure
+                case Finished():
+                    return parts
 
     def _evict(self) -> None:
         """Drops the least recently used reports beyond the cache's limit, except those being computed."""
@@ -350,7 +387,17 @@ class TrailLookup:
 
 def _name_of(question: CountUsage | Verify) -> _ReportName:
     """A caller who distrusts summaries must not get a cached report that was counted from them."""
-    return question.account, type(question), isinstance(question, CountUsage) and question.no_summaries
+    if isinstance(question, Verify):
+        return (question.account,)
+    return question.account, question.no_summaries, question.only_month, question.by_owner
+
+
+def _budget_of(question: CountUsage | Verify) -> _ReportName:
+    return (
+        (question.account,)
+        if isinstance(question, Verify)
+        else (question.account, question.no_summaries, question.is_audit)
+    )
 
 
 def _days_of(question: CountUsage | Verify) -> int:

@@ -1,10 +1,9 @@
 """The helper process that reads the trail for a node's callers (`node/audit/lookup_service.py`).
 
 - `process`: the entry point
-- `pages`: searches one page of an account's events, newest first, with bounded work
-- `total_pages`: adds up one page of totals from summaries
+- `pages`: answers `LookupEvents` with a slice of a search's stream
+- `streams`, `total_pages`: start a stream at a cursor, and take pages of events and of totals from it
 - `paging`: a page's limits and cursor
 - `link_index`: collects each account's sessions, aliases and renames, with which a search is extended
-- `file_cache`: a cache of the large files that were searched last
 - `usage_report`, `verification`: the reports of `GetUsage` and `VerifyTrail`
 """

@@ -7,15 +7,16 @@ from datetime import date
 from itertools import islice, takewhile
 from typing import Final
 
-from keycluster.node.audit_tools.lookup.paging import FILE_WORK, LISTING_WORK
 from keycluster.node.audit_tools.reading.account_files import AccountFiles
+from keycluster.node.audit_tools.reading.days import Day
 from keycluster.node.audit_tools.reading.excerpts import FILES_PER_BATCH, UnreadableFiles
 from keycluster.node.audit_tools.reading.files import DATED, DamagedFile, TrailFile, batched
 from keycluster.node.audit_tools.reading.links import Links
 from keycluster.node.audit_tools.reading.query import matching_records
 from keycluster.node.audit_tools.reading.requests import moment_of
+from keycluster.node.audit_tools.reading.search import FILE_WORK, LISTING_WORK
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
-from keycluster.node.audit_tools.reading.summaries import DAYS_AHEAD, Summary, SummaryReader
+from keycluster.node.audit_tools.reading.summaries import DAYS_AHEAD, StoredSummary, Summary, SummaryReader
 from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter
 from keycluster.node.audit_tools.reading.trail_days import TrailDays
 
@@ -41,7 +42,7 @@ class LinkIndex:
         self._skipped_error = OSError if skips_failures else FileTooLarge
         self._sections = SummaryFilter(links.query).sections
         self._read: dict[date, array[int]] = {}
-        """The hashes of the names of each day's files that have been read."""
+        """The hashes of the names of each day's files that have been read, or of its finished summary."""
         self._listed_at: dict[date, float] = {}
         """The start of the pass that read a day, if all nodes had delivered that day by then."""
         self._complete_at = -math.inf
@@ -74,23 +75,34 @@ class LinkIndex:
         self._retried, self.unreadable = set(self.unreadable.reasons), UnreadableFiles()  # One may have been restored.
         trail = TrailDays([files])
         due = [day for day in trail.days if not 0 <= now - self._listed_at.get(day, -math.inf) < LISTING_KEPT_S]
-        listed = takewhile(lambda pair: pair[0] >= self.links.since, trail.by_day(sorted(due, reverse=True)))
+        listed = takewhile(lambda day: day.date >= self.links.since, trail.each(sorted(due, reverse=True)))
         reader = SummaryReader(self._sections, UnreadableFiles(), uses_stored=self._uses_summaries)
 
         while True:
-            unread = {}
-            for day, of_day in islice(listed, DAYS_AHEAD):
-                unread[day] = self._unread(files.account, day, of_day)
-                yield LISTING_WORK  # A page must be able to end here, because a slow store takes seconds for them all.
+            unread: list[tuple[Day, list[TrailFile]]] = []
+            for day in islice(listed, DAYS_AHEAD):
+                is_read = day.finished is not None and self._read_finished(reader, day.date, day.finished)
+                unread.append((day, [] if is_read else self._unread(files.account, day.date, day.files)))
+                # A page must be able to end here, because a slow store takes seconds for them all.
+                yield LISTING_WORK + FILE_WORK * day.count * is_read
             if not unread:
                 break
-            for day, new in zip(unread, reader.look_ahead(unread.values()), strict=True):
-                failures = len(self.unreadable.reasons)
-                yield from self._read_new(reader, new, self._read[day])
+            for (day, _), new in zip(unread, reader.look_ahead(new for _, new in unread), strict=True):
+                yield from self._read_new(reader, new, self._read.setdefault(day.date, array("q")))
                 # A node that doesn't know the time delivers to 1970, so no day before `DATED` is ever finished.
-                if DATED.date() <= day < first_undelivered and len(self.unreadable.reasons) == failures:
-                    self._listed_at[day] = now
+                is_whole = all(file.newest.date() != day.date for file in self.unreadable.reasons)
+                if DATED.date() <= day.date < first_undelivered and is_whole:
+                    self._listed_at[day.date] = now
+                else:
+                    self._listed_at.pop(day.date, None)
         self._complete_at = now
+
+    def _read_finished(self, reader: SummaryReader, day: date, stored: StoredSummary) -> bool:
+        """Adds a day that no pass has begun, without looking at its files. Returns whether the day is now read."""
+        read, mark = self._read.setdefault(day, array("q")), hash(stored.name)
+        if not read and (summary := reader.of_finished(stored)) is not None and self._add_summary(summary):
+            read.append(mark)
+        return mark in read
 
     def _unread(self, account: str, day: date, files: list[TrailFile]) -> list[TrailFile]:
         """Returns the account's files that no pass has read, newest first."""

@@ -1,4 +1,7 @@
-"""The limits of a page, and the state that a search carries from one page to the next."""
+"""The limits of a page, and the state that a search carries from one page to the next.
+
+A cursor holds all of that state, so any node with the same store can continue. That includes a node of release 0.6.0.
+"""
 
 import time
 from dataclasses import dataclass
@@ -8,6 +11,7 @@ from msgspec import Struct
 
 from keycluster.node.audit.summaries.positions import ChainRange
 from keycluster.node.audit_tools.reading.query import NEVER
+from keycluster.node.audit_tools.reading.time_order import Position
 
 PAGE_BYTES_MAX: Final = 400_000
 """The size of a page's records, unless one alone is larger. It keeps a response within a native frame."""
@@ -15,12 +19,6 @@ INTERVALS_MAX: Final = 2_000
 """A page of counts ends with the file in which it reaches this many intervals."""
 WORK_MIN: Final = 4 << 20
 """The bytes that a page reads even if its time is up, so that a busy machine doesn't split up a small search."""
-FILE_WORK: Final = WORK_MIN // 128
-LISTING_WORK: Final = WORK_MIN // 32
-"""The bytes that opening a file and listing a day count as."""
-
-Position = tuple[int, str, int, str]
-"""The sort key of an event, which its duplicates share. It begins with the time in Unix seconds."""
 
 
 class SplitStep(Struct, frozen=True, array_like=True):
@@ -33,7 +31,7 @@ class SplitStep(Struct, frozen=True, array_like=True):
 
 
 class TotalsCursor(Struct, frozen=True, array_like=True):
-    """The position of a search in `total_pages.py`."""
+    """The position of a search that adds up summaries."""
 
     listed: str = ""
     """Only files whose tails sort before this are new to the search."""
@@ -73,5 +71,5 @@ class Effort:
     deadline: float
     work: int = 0
 
-    def is_over(self) -> bool:
-        return self.work >= WORK_MIN and time.monotonic() >= self.deadline
+    def is_over(self, more_work: int = 0) -> bool:
+        return self.work + more_work >= WORK_MIN and time.monotonic() >= self.deadline

@@ -33,26 +33,29 @@ from keycluster.node.audit.lookup_messages import (
     Task,
     Verify,
 )
-from keycluster.node.audit_tools.lookup import file_cache, link_index
-from keycluster.node.audit_tools.lookup.file_cache import FileCache
+from keycluster.node.audit_tools.lookup import link_index, pages
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
 from keycluster.node.audit_tools.lookup.pages import Caches, search_page
 from keycluster.node.audit_tools.lookup.total_pages import TrailChanged
 from keycluster.node.audit_tools.reading.account_files import AccountFiles, OperatorFiles
 from keycluster.node.audit_tools.reading.files import TrailFile
 from keycluster.node.audit_tools.reading.filters import NeverMatches
+from keycluster.node.audit_tools.reading.recorded_gaps import Incidents
 from keycluster.node.audit_tools.reading.scratch import ScratchFailed, open_scratch
 from keycluster.node.audit_tools.reading.sources import DirectorySource, Source, SourceFailed
 from keycluster.node.system.helper_process import has_message, receive_message, send_message, yield_to_node
 
-SEARCH_BYTES: Final = 320 << 20
-"""The memory that it takes to search one large file. Only memory beyond this is used to cache files."""
+STREAM_BYTES: Final = 256 << 20
+"""The process keeps one search's stream for each this much of its memory."""
 BASE_BYTES: Final = 80 << 20
-"""Only memory beyond this is used to search files whole, which is faster than in parts."""
+SORTED_BYTES_MIN: Final = 4 << 20
+"""A stream's sorted records get a third of the memory beyond `BASE_BYTES`, and at least this much."""
 BUFFER_PART: Final = 16
 """Links and the files that are prefetched from a bucket each get this part of the process's memory."""
 CACHED_S: Final = 120.0
-"""The idle time after which the process frees its cached files."""
+"""The idle time after which the process frees the streams of unfinished searches."""
+INCIDENTS_KEPT_S: Final = 30.0
+"""Consecutive bills share their reading of the region's own trail for this long."""
 PROGRESS_EVERY_S: Final = 0.25
 
 DENIED_TEXT: Final = (
@@ -72,21 +75,15 @@ PRICES_TEXT: Final = "This node's price file is missing or invalid. The region's
 class ReportProgress:
     """Sends a report's progress to the node, and counts the files that can't be read."""
 
-    def __init__(self, total: int = 0) -> None:
-        self.unreadable = 0
-        self._total = total
-        self._read = 0
+    def __init__(self) -> None:
+        self.unreadable: set[TrailFile] = set()
         self._due = 0.0
 
     def reads(self, file: TrailFile) -> None:
-        self._read += 1
-        self.update(self._read, self._total)
-
-    def expects(self, files: int) -> None:
-        self._total = self._read + files
+        pass
 
     def cannot_read(self, file: TrailFile, why: str) -> None:
-        self.unreadable += 1
+        self.unreadable.add(file)
 
     def update(self, done: int, total: int) -> None:
         if time.monotonic() >= self._due:
@@ -101,12 +98,11 @@ class Worker:
         self._memory_bytes = memory_bytes
         self._resources = resources
         self._source: Source | None = None
-        self.cache = FileCache(
-            min(max(0, memory_bytes - SEARCH_BYTES) * 2 // 3, file_cache.CACHE_BYTES_MAX),
-            file_bytes_max=(min(memory_bytes, SEARCH_BYTES) - BASE_BYTES) * 2 // 3,
-        )
+        self._incidents: tuple[float, Incidents] | None = None
         links = LinkIndexes(min(memory_bytes // BUFFER_PART // 2, link_index.ACCOUNT_BYTES_MAX))
-        self._caches = Caches(self.cache, links)
+        streams = max(1, min(memory_bytes // STREAM_BYTES, pages.STREAMS_MAX))
+        stream_bytes = max(SORTED_BYTES_MIN, min((memory_bytes - BASE_BYTES) // 3, pages.STREAM_BYTES_MAX))
+        self.caches = Caches(links, streams, stream_bytes)
 
     def run(self, task: Task) -> Reply:
         """Returns the task's last reply."""
@@ -148,7 +144,7 @@ class Worker:
         source = self._open(task.store, is_patient=False)  # Other searches wait, and a client can repeat a page.
         files = kind(source, task.region, search.account, uses_summaries=not search.request.no_summaries)
         try:
-            return search_page(files, self._caches, search, seconds=task.seconds)
+            return search_page(files, self.caches, search, seconds=task.seconds)
         except TrailChanged:
             return Failed(InvalidNextTokenException.code, CHANGED_TEXT)
 
@@ -164,14 +160,35 @@ class Worker:
         except (OSError, PricesMalformed) as error:
             return Failed(OperationNotPermittedException.code, PRICES_TEXT, str(error))
         sources, progress = [self._open(task.store)], ReportProgress()
-        trail = BilledTrail(sources, asked.account, progress, task.region, not asked.no_summaries, progress.expects)
+        trail = BilledTrail(
+            sources,
+            asked.account,
+            progress,
+            task.region,
+            not asked.no_summaries,
+            progress.update,
+            by_owner=asked.by_owner,
+            incidents=self._recent_incidents(sources, uses_summaries=not asked.no_summaries),
+        )
         now = datetime.fromtimestamp(asked.now, UTC)
         with open_scratch() as scratch:
             for name, part in usage_report(
-                trail, scratch, now=now, prices=prices, known=asked.completeness, unreadable=lambda: progress.unreadable
+                trail,
+                scratch,
+                now=now,
+                prices=prices,
+                known=asked.completeness,
+                unreadable=lambda: len(progress.unreadable),
+                only_month=asked.only_month,
             ):
                 _send_part(name, part)
         return Finished()
+
+    def _recent_incidents(self, sources: list[Source], *, uses_summaries: bool) -> Incidents:
+        kept, now = self._incidents, time.monotonic()
+        if kept is None or now > kept[0] + INCIDENTS_KEPT_S or kept[1].uses_summaries != uses_summaries:
+            kept = self._incidents = now, Incidents(sources, uses_summaries=uses_summaries)
+        return kept[1]
 
     def _verify(self, task: Task, asked: Verify) -> Reply:
         from keycluster.node.audit_tools.lookup.verification import verification_report  # noqa: PLC0415
@@ -210,7 +227,7 @@ def main() -> None:
         while True:
             _send(worker.run(task))
             if not has_message(CACHED_S):
-                worker.cache.clear()
+                worker.caches.streams.clear()
             task = _receive()
 
 

@@ -1,178 +1,147 @@
-"""Computes one page of a search's totals, by role or by interval, from summaries.
+"""Takes pages of totals from a search's stream.
 
-A page takes *steps* until its time is up. A step adds up either a day's summary, or a few files that it doesn't cover.
+A page takes *steps* until its time is up. A step adds up a day's summary, a few files' summaries, or one log file.
+If its callers don't all fit, the step is *split*: a node that hasn't kept the stream repeats it for the rest.
 """
 
-from collections.abc import Iterator, Sequence
-from copy import deepcopy
+from collections.abc import Callable, Iterator
+from functools import partial
 from hashlib import sha256
-from typing import Final
+from itertools import chain, groupby
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from keycluster.cluster.wire.trail import LookupEventsResponse
 from keycluster.node.audit.summaries.positions import ChainRange, Positions
 from keycluster.node.audit_tools.lookup import paging
-from keycluster.node.audit_tools.lookup.paging import Effort, SplitStep, TotalsCursor
-from keycluster.node.audit_tools.reading.account_files import AccountFiles, before_day_of
+from keycluster.node.audit_tools.lookup.paging import Cursor, Effort, SplitStep, TotalsCursor
+from keycluster.node.audit_tools.lookup.streams import Remainder
+from keycluster.node.audit_tools.reading.account_files import before_day_of
 from keycluster.node.audit_tools.reading.callers import CallerPage
-from keycluster.node.audit_tools.reading.counted import CountedCalls
-from keycluster.node.audit_tools.reading.excerpts import FILES_PER_BATCH, UnreadableFiles
-from keycluster.node.audit_tools.reading.files import FILE_SPAN, DamagedFile, TrailFile
-from keycluster.node.audit_tools.reading.query import Query, QueryFilter
-from keycluster.node.audit_tools.reading.requests import moment_of
-from keycluster.node.audit_tools.reading.sources import FileTooLarge
-from keycluster.node.audit_tools.reading.summaries import Summary, SummaryReader, by_folder
-from keycluster.node.audit_tools.reading.totals import Totals
+from keycluster.node.audit_tools.reading.days import Day, with_summaries_ahead
+from keycluster.node.audit_tools.reading.files import FILE_SPAN, TrailFile, batched
+from keycluster.node.audit_tools.reading.summaries import Summary
+from keycluster.node.audit_tools.reading.totals import Histogram, Totals
 
 PENDING_MAX: Final = 400
 """A day summary that leaves more files uncovered isn't used, because their names wouldn't fit into a page's token."""
 RANGES_MAX: Final = 250
 """The ranges of counted positions that a token has room for. Each run of a server process needs about one."""
-ROW_WORK: Final = 200
-"""The bytes that decoding a summary's row counts as."""
 
 
 class TrailChanged(Exception):
     """A search can't continue, because its next page would count calls twice or not at all."""
 
 
-class TotalsPage:
-    def __init__(
-        self,
-        files: AccountFiles,
-        query: Query,
-        totals: Totals,
-        cursor: TotalsCursor,
-        effort: Effort,
-        *,
-        counted: CountedCalls,
-        uses_summaries: bool,
-    ) -> None:
-        self.cursor = cursor
-        self._files = files
-        self._query = query
+class _Step(NamedTuple):
+    done: Cursor
+    split: Callable[[str], Cursor]
+    """Returns the cursor within the step, given the name of the last group that was returned."""
+    newest: float
+    """No record of this step or a later one is after this time."""
+
+
+class TotalPages:
+    """Implements `streams.Pages`. It also raises `TrailChanged`."""
+
+    is_cut = False
+
+    def __init__(self, remainder: Remainder, totals: Totals, cursor: Cursor) -> None:
+        self._remainder = remainder
         self._totals = totals
-        self._effort = effort
-        self._counted = counted
-        self._unreadable = UnreadableFiles()
-        self._reader = SummaryReader(
-            totals.sections, self._unreadable, period=query.period, uses_stored=uses_summaries, rows=totals.rows
-        )
-        self._reader.counted.update((day, Positions(ranges)) for day, ranges in cursor.positions.items())
-        self._callers = CallerPage(paging.PAGE_BYTES_MAX)
-
-    def response(self) -> LookupEventsResponse:
-        """Advances `cursor`. The last page has no `searched_until`. Raises OSError and `TrailChanged`."""
-        until = None
-        for _ in self._steps():
-            is_full = self.cursor.split is not None or len(self._totals.histogram.calls) >= paging.INTERVALS_MAX
-            if is_full or self._effort.is_over():
-                unread = self._named(self.cursor.pending or [self.cursor.listed])
-                until = float(min(int(unread[0].newest.timestamp()) if unread else 0, QueryFilter.of(self._query).last))
-                break
-        return LookupEventsResponse(
-            events=(),
-            counts=self._totals.histogram.described(),
-            callers=self._callers.described(),
-            searched_until=until,
-            unreadable_files=len(self._unreadable.reasons),
-        )
-
-    def _named(self, tails: Sequence[str]) -> list[TrailFile]:
-        return [file for tail in tails if (file := self._files.named(tail))]
-
-    def _steps(self) -> Iterator[None]:
-        """Yields after each step. It mustn't be resumed after a step that was split."""
-        yield from self._pending_steps()
-        wanted, tail, listed = QueryFilter.of(self._query), self._files.tail, self.cursor.listed
-        if listed and not self._named([listed]):  # The last day was the first of 1970.
-            return
-        last = self._named([listed])[0].newest if listed else moment_of(wanted.last) + FILE_SPAN
-        for day in filter(None, self._files.by_day(moment_of(wanted.first).date(), last.date())):
-            self._effort.work += paging.LISTING_WORK
-            new = [file for file in day if not listed or tail(file) < listed]
-            left = [file for file in new if file.may_have(self._query.period)]
-            if len(new) == len(day) and self._day_step(day, left):
-                yield
-                yield from self._pending_steps()
-                continue
-            if self.cursor.split is not None:
-                raise TrailChanged
-            # Naming many files in the cursor saves the next pages from listing the day again.
-            for first in range(0, len(left), PENDING_MAX):
-                pending = list(map(tail, left[first : first + PENDING_MAX]))
-                self.cursor = replace(self.cursor, listed=pending[-1], pending=pending)
-                yield from self._pending_steps()
-
-    def _day_step(self, day: list[TrailFile], in_period: list[TrailFile]) -> bool:
-        """Returns False, and has no effect, if the day has no usable summary."""
-        positions, counted = deepcopy(self._reader.counted), self._counted.total
-        summaries = [summary for folder in by_folder(day) for summary in self._reader.of_day(folder)]
-        covered = {name for summary in summaries for name in summary.names}
-        pending = [self._files.tail(file) for file in in_period if file.name not in covered]
-        if not summaries or len(pending) > PENDING_MAX:
-            self._reader.counted = positions
-            return False
-        step = [sha256(" ".join(sorted(covered)).encode()).hexdigest()]
-        if self.cursor.split is not None and self.cursor.split.step != step:  # The day has been merged again.
-            raise TrailChanged
-        for summary in summaries:
-            self._add(summary)
-        self.cursor = replace(self.cursor, listed=before_day_of(day[0].newest + FILE_SPAN))
-        self._finish(step, replace(self.cursor, listed=before_day_of(day[0].newest), pending=pending), counted)
-        return True
-
-    def _pending_steps(self) -> Iterator[None]:
-        while pending := self.cursor.pending:
-            split, counted, done = self.cursor.split, self._counted.total, set[str]()
-            files = self._named(split.step if split else pending[:FILES_PER_BATCH])
-            for summary in self._reader.of_files(files):
-                self._add(summary)
-                done.update(summary.names)
-            left = [file for file in files if file.name not in done]
-            self._files.source.expect([file.name for file in left])
-            for file in left:
-                if done and split is None and self._effort.is_over():
-                    break
-                self._scan(file)
-                done.add(file.name)
-            step = [self._files.tail(file) for file in files if file.name in done]
-            self._finish(step, replace(self.cursor, pending=[tail for tail in pending if tail not in step]), counted)
-            yield
-
-    def _scan(self, file: TrailFile) -> None:
-        """Raises OSError, so that the client retries the page if the store fails."""
-        try:
-            parts = file.parts()
-            for summary in self._reader.summarise(file, parts):
-                self._add(summary)
-            self._effort.work += parts.size
-        except FileNotFoundError:  # Retention has deleted it.
-            return
-        except (DamagedFile, FileTooLarge) as error:
-            self._unreadable.cannot_read(file, str(error))
-
-    def _add(self, summary: Summary) -> None:
-        self._totals.add(summary, self._unreadable)
-        self._effort.work += paging.FILE_WORK * len(summary.header.files) + ROW_WORK * len(summary.reads.calls)
-
-    def _finish(self, step: list[str], advanced: TotalsCursor, counted_before: int) -> None:
-        """Moves the step's groups into the page. If they don't all fit, the next page repeats the step for the rest."""
-        after = self._callers.add(self._totals.groups, self.cursor.split.after if self.cursor.split else "")
-        self._totals.groups.clear()
-        if after is None:
-            self.cursor = replace(advanced, split=None, positions=self._recent_positions())
+        self._cursor = cursor
+        self._split: _Step | None = None
+        # A search ends the way that it began, even if its links change.
+        if cursor.totals is not None or (totals.are_in_summaries and not cursor.listed):
+            self._at = cursor.totals or TotalsCursor()
+            self._steps, self._after = self._summary_steps(), self._at.split.after if self._at.split else ""
         else:
-            self.cursor = replace(self.cursor, split=SplitStep(step, after))
-            self._counted.total = counted_before
+            self._steps, self._after = self._record_steps(), cursor.split[1] if cursor.split else ""
+
+    def next_page(self, limit: int, effort: Effort) -> tuple[LookupEventsResponse, Cursor]:
+        totals, callers, until = self._totals, CallerPage(paging.PAGE_BYTES_MAX), None
+        totals.histogram, cursor = Histogram(totals.histogram.interval), self._cursor
+        while until is None and (step := self._split or next(self._steps, None)):
+            after = callers.add(totals.groups, self._after)
+            if after is None:
+                totals.groups.clear()
+                self._split, self._after = None, ""
+                cursor = self._cursor = step.done
+            else:
+                self._split, self._after, cursor = step, after, step.split(after)
+            is_full = after is not None or len(totals.histogram.calls) >= paging.INTERVALS_MAX
+            if is_full or effort.is_over(self._remainder.search.work):
+                until = self._remainder.searched_until(step.newest)
+        counts = totals.histogram.described()
+        return LookupEventsResponse(events=(), counts=counts, callers=callers.described(), searched_until=until), cursor
+
+    def _record_steps(self) -> Iterator[_Step]:
+        remainder, split = self._remainder, self._cursor.split
+        repeated = remainder.search.again(remainder.named([split[0]] if split else []))
+        for found in chain(repeated, remainder.by_file(self._cursor.listed)):
+            self._totals.add_matches(found)
+            done = remainder.noted(replace(self._cursor, listed=remainder.listed_after(found.file), split=None))
+            yield _Step(done, partial(_within_file, done), found.file.newest.timestamp())
+
+    def _summary_steps(self) -> Iterator[_Step]:
+        remainder, reader, start = self._remainder, self._totals.reader, self._at
+        reader.counted.update((day, Positions(ranges)) for day, ranges in start.positions.items())
+        if start.split is not None and start.pending:
+            files = [file for step in self._totals.add_files(remainder.named(start.split.step)) for file in step]
+            yield self._files_step(files)
+        yield from self._pending_steps()
+        days = with_summaries_ahead(reader, remainder.days(start.listed))
+        for _, of_date in groupby(days, attrgetter("date")):
+            yield from self._day_steps(list(of_date), start.listed)
+        if self._at.split is not None:
+            raise TrailChanged
+
+    def _day_steps(self, days: list[Day], listed: str) -> Iterator[_Step]:
+        tail, start, summaries = self._remainder.files.tail, days[0].start, list[Summary]()
+        if listed and listed < before_day_of(start + FILE_SPAN):  # An earlier page has begun this day.
+            left = self._totals.in_period(file for day in days for file in day.files if tail(file) < listed)
+        else:
+            summaries, left = self._totals.add_day(days, PENDING_MAX)
+        tails, split = sorted(map(tail, left), reverse=True), self._at.split
+        if split is not None and split.step != _name_of(summaries):  # The day has been merged again.
+            raise TrailChanged
+        if summaries or not tails:
+            self._at = replace(self._at, listed=before_day_of(start + FILE_SPAN))
+            done = replace(self._at, listed=before_day_of(start), pending=tails)
+            yield self._step(done, partial(_name_of, summaries), (start + FILE_SPAN).timestamp())
+            yield from self._pending_steps()
+            return
+        # Naming many files in the cursor saves another node from listing the day again.
+        for pending in batched(tails, PENDING_MAX):
+            self._at = replace(self._at, listed=pending[-1], pending=pending)
+            yield from self._pending_steps()
+
+    def _pending_steps(self) -> Iterator[_Step]:
+        return map(self._files_step, self._totals.add_files(self._remainder.named(self._at.pending)))
+
+    def _files_step(self, files: list[TrailFile]) -> _Step:
+        tails, pending = list(map(self._remainder.files.tail, files)), self._at.pending
+        newest = self._remainder.named(pending[:1])[0].newest
+        done = replace(self._at, pending=[tail for tail in pending if tail not in tails])
+        return self._step(done, lambda: tails, newest.timestamp())
+
+    def _step(self, done: TotalsCursor, name: Callable[[], list[str]], newest: float) -> _Step:
+        before, cursor = self._at, self._cursor
+
+        def split(after: str) -> Cursor:
+            return replace(cursor, totals=replace(before, split=SplitStep(name(), after)))
+
+        self._at = replace(done, split=None, positions=self._recent_positions())
+        return _Step(self._remainder.noted(replace(cursor, totals=self._at)), split, newest)
 
     def _recent_positions(self) -> dict[str, list[ChainRange]]:
         """Keeps the oldest day's ranges that grew last: a redelivered record is in a file of about the same time."""
-        counted = self._reader.counted
+        counted = self._totals.reader.counted
         oldest = min((prefix.rpartition("_")[2] for prefix in counted), default="")
         prefixes = [prefix for prefix in counted if prefix.endswith(oldest)]  # An operator's search has two trails.
-        ages = {one: age for ranges in self.cursor.positions.values() for age, one in enumerate(ranges)}
+        ages = {one: age for ranges in self._at.positions.values() for age, one in enumerate(ranges)}
         recent = {
             prefix: sorted(counted[prefix], key=lambda one: ages.get(one, -1))[: RANGES_MAX // len(prefixes)]
             for prefix in prefixes
@@ -180,3 +149,12 @@ class TotalsPage:
         counted.clear()
         counted.update((prefix, Positions(ranges)) for prefix, ranges in recent.items())
         return recent
+
+
+def _within_file(done: Cursor, after: str) -> Cursor:
+    return replace(done, split=(done.listed, after))
+
+
+def _name_of(summaries: list[Summary]) -> list[str]:
+    covered = sorted(name for summary in summaries for name in summary.names)
+    return [sha256(" ".join(covered).encode()).hexdigest()]

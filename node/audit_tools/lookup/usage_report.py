@@ -1,4 +1,4 @@
-"""Computes the report of `GetUsage`: twelve months of an account's calls, key-hours and costs, in one pass."""
+"""Computes the report of `GetUsage`: an account's calls, key-hours and costs in twelve months, or in one."""
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,7 +13,7 @@ import apsw
 
 from keycluster.cluster.wire import trail
 from keycluster.node.audit.gaps import undelivered
-from keycluster.node.audit.lookup_messages import KEYS_PER_PART, Completeness
+from keycluster.node.audit.lookup_messages import KEYS_PER_PART, USAGE_MONTHS, Completeness
 from keycluster.node.audit_tools.reading.files import batched
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.prices import Bill, Prices, families_by_operation, make_bill
@@ -27,7 +27,6 @@ from keycluster.node.audit_tools.reading.usage import (
     damaged_files,
 )
 
-MONTHS: Final = 12
 SHARE_DECIMALS: Final = 4
 """The decimal places that a share of the bill has beyond the bill's own."""
 
@@ -40,15 +39,17 @@ def usage_report(
     prices: Prices | None,
     known: Completeness,
     unreadable: Callable[[], int],
+    only_month: str = "",
 ) -> Iterator[tuple[str, object]]:
     """Yields the report's parts with their names (`lookup_messages.CountUsage`).
 
     `unreadable` returns the number of files that `billed.reporter` was told of.
     """
-    months = [Month.parse(f"{now:%Y-%m}")]
-    while len(months) < MONTHS:
+    current = Month.parse(f"{now:%Y-%m}")
+    months = [Month.parse(only_month) if only_month else current]
+    while not only_month and len(months) < USAGE_MONTHS:
         months.insert(0, Month.parse(f"{months[0].begin - timedelta(days=1):%Y-%m}"))
-    gaps, this_month = list(known.gaps), int(months[-1].begin.timestamp())
+    gaps, this_month = list(known.gaps), int(current.begin.timestamp())
     # The last minutes of the current month are always undelivered. Those of a month that is over make its bill wrong.
     if known.slowest is not None and known.slowest[0] < this_month:
         gaps.append(undelivered(known.slowest[1], known.slowest[0], this_month - 1))
@@ -88,6 +89,7 @@ def usage_report(
                 remarks=remarks,
                 unreadable_files=unreadable(),
                 omissions=omissions,
+                is_by_owner=billed.by_owner,
             ),
         )
 

@@ -1,13 +1,10 @@
-"""Lists one account's files in one region, newest first."""
+"""Names one account's files in one region, and finds their days."""
 
-import heapq
 from collections.abc import Iterable, Iterator
 from datetime import UTC, date, datetime, timedelta
-from itertools import groupby
 from typing import Final
 
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
-from keycluster.node.audit.summaries.layout import day_prefix_in
 from keycluster.node.audit_tools.reading.files import DATED, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.finished_days import FinishedDays
 from keycluster.node.audit_tools.reading.sources import RECORDS, ROOT, Source, Span
@@ -36,9 +33,10 @@ class AccountFiles:
     def tail(self, file: TrailFile) -> str:
         return file.name.rpartition(self._start)[2]
 
-    def by_day(self, first: date, last: date) -> Iterator[list[TrailFile]]:
-        """Yields each day's files. Days and files are in descending order, and listed on demand. Raises OSError."""
-        return (self._files_in(folder)[::-1] for folder in self.day_folders(first, last))
+    @property
+    def trails(self) -> list["AccountFiles"]:
+        """Those that a search reads."""
+        return [self]
 
     def day_folders(self, first: date, last: date) -> Iterator[str]:
         """Yields the days' directories in descending order. Raises OSError."""
@@ -49,12 +47,6 @@ class AccountFiles:
 
     def day_folder(self, day: date) -> str:
         return f"{self.folder}{day.isoformat().replace('-', '/')}/"
-
-    def _files_in(self, folder: str) -> list[TrailFile]:
-        if self.finished is not None and (summary := self.finished.summary(folder)) is not None:
-            return summary.files()
-        start = folder + day_prefix_in(folder)
-        return self.files_of(name for name in self.source.names([Span(folder)]) if name.startswith(start))
 
     def start(self) -> datetime | None:
         """Returns the start of the first day with files, if there is one. Raises OSError."""
@@ -83,16 +75,11 @@ class OperatorFiles(AccountFiles):
     def tail(self, file: TrailFile) -> str:
         return super().tail(file) if file.account == self.account else self._regions.tail(file) + _OF_REGION
 
-    def by_day(self, first: date, last: date) -> Iterator[list[TrailFile]]:
-        own, regions = filter(None, super().by_day(first, last)), filter(None, self._regions.by_day(first, last))
-        for _, days in groupby(heapq.merge(own, regions, key=_day_of, reverse=True), key=_day_of):
-            yield sorted((file for day in days for file in day), key=self.tail, reverse=True)
+    @property
+    def trails(self) -> list[AccountFiles]:
+        return [self, self._regions]
 
 
 def before_day_of(moment: datetime) -> str:
     """Returns a tail that sorts before all files of this day, and after all earlier ones."""
     return f"{moment - timedelta(days=1):%Y%m%d}T2359Z_~.json.gz"
-
-
-def _day_of(files: list[TrailFile]) -> date:
-    return files[0].newest.date()

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Final
 
 from keycluster.node.audit.record import REFUSALS
-from keycluster.node.audit_tools.reading.events import Event
+from keycluster.node.audit_tools.reading.events import Event, SeenEvents
 from keycluster.node.audit_tools.reading.files import ALWAYS, Period, TrailFile
 from keycluster.node.audit_tools.reading.filters import CallerFilter, caller_named
 from keycluster.node.audit_tools.reading.query import Query, QueryFilter, matching_records
@@ -20,13 +20,14 @@ _NO_ACCOUNT: Final = ("", "000000000000")
 class CountedCalls:
     """Adds up the counted calls that could match a query, and whose record the query doesn't return."""
 
-    def __init__(self, query: Query, total: int = 0) -> None:
-        self.total = total
+    def __init__(self, query: Query) -> None:
+        self.total = 0
         is_for_one_event = any(name == "EventId" for name, _ in query.attributes)
         self.are_possible = not (query.succeeded or query.custody or is_for_one_event)
         end = min(query.period.end, ALWAYS.end - RECORDED_WITHIN) + RECORDED_WITHIN
         self.query = Query(Period(query.period.begin, end), operation=REFUSALS, error=query.error)
-        """Selects the records for `add`."""
+        """Selects the records for `add_file`."""
+        self._seen = SeenEvents()
         self._wanted = QueryFilter(query)
         self._target = QueryFilter(Query(key=query.key, keys=query.keys, resource=query.resource))
         self._caller = caller_named(query.caller) if query.caller else CallerFilter()
@@ -36,7 +37,7 @@ class CountedCalls:
         """`query`, if its records matter."""
         return (self.query,) if self.are_possible else ()
 
-    def add(self, event: Event, second: int) -> None:
+    def _add(self, event: Event, second: int) -> None:
         is_returned = second <= self._wanted.last and self._wanted.matches_at_any_time(event)
         if not is_returned and self._could_match(event):
             self.total += event.calls
@@ -44,7 +45,9 @@ class CountedCalls:
     def add_file(self, file: TrailFile, content: bytes) -> None:
         """Raises `DamagedFile`."""
         for record in matching_records(self.query, file, content) if self.are_possible else ():
-            self.add(record.event, int(record.time.timestamp()))
+            self._seen.turn_to(file)
+            if self._seen.is_first(record.event):
+                self._add(record.event, int(record.time.timestamp()))
 
     def _could_match(self, event: Event) -> bool:
         if event.resources and not self._target.matches_at_any_time(event):

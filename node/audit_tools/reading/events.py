@@ -147,6 +147,7 @@ class Response(Struct, rename="camel", frozen=True, gc=False):
     assumed_role_user: Entity | None = None
     access_key: Credentials | None = None
     access_key_id: str | None = None
+    audited_account: str | None = None
 
 
 class UniqueId(Struct, frozen=True, gc=False):
@@ -220,6 +221,17 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
     def is_regions_copy(self) -> bool:
         """Whether this is the region's copy of an operator's custody change. It has the original's event id."""
         return not self.recipient_account_id and bool(self.user_identity.access_key_id)
+
+    @property
+    def may_be_retried(self) -> bool:
+        """Whether it is a write that the region deduplicates by its request id, so that a retry has a record too."""
+        operation = self.operation
+        return operation in WRITES and operation not in UNLOGGED_WRITES and self.request_id != _NO_REQUEST_ID
+
+    @property
+    def is_audit(self) -> bool:
+        """Whether an operator read an account as its auditor."""
+        return self.response_elements is not None and self.response_elements.audited_account is not None
 
     @property
     def is_custody_change(self) -> bool:
@@ -381,8 +393,7 @@ class SeenEvents:
         name = f"{event.event_id} {event.event_name}"
         if chain.applied_at is not None:
             return self.is_new(f"{name} {chain.applied_at}")
-        operation = event.operation
-        if operation not in WRITES or operation in UNLOGGED_WRITES or event.request_id == _NO_REQUEST_ID:
+        if not event.may_be_retried:
             return self.is_new(f"{name} {chain.incarnation} {chain.number}")
         earlier = (time for times in self._write_times.values() for time in times.get(name, ()))
         if any(abs(time - event.event_time) < RETRIES_WITHIN for time in earlier):

@@ -5,16 +5,16 @@ it has only counted a call that may match. The day summary is tried first, and t
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby, islice
-from typing import Final, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from typing import Final
 
-from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, batched, read_parts
+from keycluster.node.audit.summaries.layout import base_name
+from keycluster.node.audit_tools.reading.days import Day
+from keycluster.node.audit_tools.reading.files import TrailFile
 from keycluster.node.audit_tools.reading.query import Query, matching_records
 from keycluster.node.audit_tools.reading.summaries import Summary, SummaryReader, by_folder
 from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter, prefilter_of
-
-T = TypeVar("T")
 
 FILES_PER_BATCH: Final = 16
 """The number of file summaries that are fetched together."""
@@ -23,8 +23,8 @@ EXCERPT_BYTES_MAX: Final = 512 << 10
 """A summary with more matching rows, or more bytes of matching records, yields no excerpts. Most of its files have a
 match then, and a search for the newest few mustn't wait for the whole day's."""
 
-Excerpts = dict[TrailFile, bytes]
-"""A file without a match has empty bytes. A file that must be read is absent."""
+Excerpts = dict[TrailFile, bytes | None]
+"""A file without a match has empty bytes. A file that must be read has None."""
 
 
 class UnreadableFiles:
@@ -46,48 +46,38 @@ class ExcerptFinder:
         self._queries = queries
         self._uses_summaries = uses_summaries
 
-    def of_day(self, files: Sequence[TrailFile]) -> Excerpts:
-        """Uses day summaries, so `files` must be all files of a day."""
-        return self._find(files, SummaryReader.of_day)
+    def of_day(self, day: Day) -> Excerpts:
+        """Uses the day's summary. Leaves out the files without a match."""
+        filters = self._filters()
+        if day.finished is not None and (whole := _reader(filters).of_finished(day.finished)):
+            by_name = _excerpts(whole, filters)
+            return {whole.file(base_name(name)): by_name.get(name) for name in whole.names if by_name.get(name) != b""}
+        found = self._find(day.files, SummaryReader.of_day)
+        return {file: found.get(file) for file in day.files if found.get(file) != b""}
 
     def of_files(self, files: Sequence[TrailFile]) -> Excerpts:
+        """Uses their own summaries. Leaves out the files that must be read."""
         return self._find(files, SummaryReader.of_files)
+
+    def _filters(self) -> list[SummaryFilter]:
+        return [SummaryFilter.of(query) for query in self._queries()]
 
     def _find(
         self, files: Sequence[TrailFile], summaries: Callable[[SummaryReader, list[TrailFile]], Iterator[Summary]]
     ) -> Excerpts:
         found: Excerpts = {}
         if files and self._uses_summaries:
-            filters = [SummaryFilter(query) for query in self._queries()]
-            sections = {section for one in filters for section in one.sections}
+            filters = self._filters()
             for folder in by_folder(files):
-                for summary in summaries(
-                    SummaryReader(sections, UnreadableFiles(), rows=prefilter_of(filters)), folder
-                ):
+                for summary in summaries(_reader(filters), folder):
                     by_name = _excerpts(summary, filters)
                     found.update((file, by_name[file.name]) for file in folder if file.name in by_name)
         return found
 
-    def read_parts(
-        self, files: Iterable[TrailFile], decode: Callable[[TrailFile, bytes], list[T]], reporter: Reporter
-    ) -> Iterator[tuple[TrailFile, list[T]]]:
-        """Like `files.read_parts`, but decodes excerpts where it can, and no file outside the first query's period."""
-        period = self._queries()[0].period
-        for _, of_day in groupby(files, lambda file: file.newest.date()):
-            day = list(of_day)
-            known = self.of_day(day)
-            known.update((file, b"") for file in day if not file.may_have(period))
-            for batch in batched(day, FILES_PER_BATCH):
-                more = self.of_files([file for file in batch if file not in known])
-                excerpts = {file: known.get(file, more.get(file)) for file in batch}
-                for is_whole, run in groupby(excerpts.items(), lambda pair: pair[1] is None):
-                    if is_whole:
-                        yield from read_parts([file for file, _ in run], decode, reporter)
-                    else:
-                        for file, excerpt in run:
-                            reporter.reads(file)
-                            # An empty result matters too: it releases the records that `in_time_order` holds back.
-                            yield file, decode(file, excerpt) if excerpt else []
+
+def _reader(filters: Sequence[SummaryFilter]) -> SummaryReader:
+    sections = {section for one in filters for section in one.sections}
+    return SummaryReader(sections, UnreadableFiles(), rows=prefilter_of(filters))
 
 
 def _excerpts(summary: Summary, filters: Sequence[SummaryFilter]) -> dict[str, bytes]:

@@ -85,7 +85,10 @@ class ExtendedQuery:
     query: Query
     notes: list[str] = field(default_factory=list)
     omissions: list[str] = field(default_factory=list)
-    """`notes` and `omissions` are those of `LookupEventsResponse`."""
+    doubts: list[str] = field(default_factory=list)
+    """These three are those of `LookupEventsResponse`. Unless all accounts are searched, a doubt is an omission."""
+    session_accounts: set[str] = field(default_factory=set)
+    """The accounts in which the caller has started sessions."""
 
     is_caller_known: bool = False
     """Whether the caller is known to belong to a searched account."""
@@ -94,18 +97,21 @@ class ExtendedQuery:
     was_always_valid: bool = False
     """Whether the caller is an access key that is known never to have been deactivated, or to have expired."""
 
+    def copy(self) -> "ExtendedQuery":
+        return replace(self, notes=[*self.notes], omissions=[*self.omissions], doubts=[*self.doubts])
+
     def check_reach(self, *, accounts: Collection[str], regions: Collection[str]) -> None:
         """Reports a caller, resource or key whose records are in a trail that isn't searched, or don't name it."""
         caller = caller_named(self.query.caller) if self.query.caller else CallerFilter()
         # A resource owner's copy of another account's call has that account's id, but not the principal's name.
         if caller.principals and caller.account and caller.account not in accounts:
-            self.omissions.append(
+            self.doubts.append(
                 f"Calls by this principal are missing: only the trail of account {caller.account} has its name. Search "
                 "for that account's id, or for the principal's unique id."
             )
         is_named = any(name.startswith(("user/", "assumed-role/")) for name in caller.principals)
         if is_named and not caller.account and not self.is_caller_known:
-            self.omissions.append(UNKNOWN_CALLER_TEXT)
+            self.doubts.append(UNKNOWN_CALLER_TEXT)
 
         # A mistyped name and a caller who did nothing both give an empty result, which must not read as an all-clear.
         is_subject = any(name.startswith("web-identity/") for name in caller.principals)
@@ -120,12 +126,12 @@ class ExtendedQuery:
         # Only the owner's trail has all calls with a key. Any other has just its own account's.
         key = Arn.parse(self.query.key)
         if key is not None and key.account not in accounts:
-            self.omissions.append(
+            self.doubts.append(
                 f"Calls with this key are missing: only the trail of its account, {key.account}, has them all. "
                 f"{OWNERS_TRAIL_TEXT}"
             )
         elif key is None and self.query.key and not _alias_of(self.query) and self.is_key_own is False:
-            self.omissions.append(f"{UNKNOWN_KEY_TEXT} {OWNERS_TRAIL_TEXT} For a deleted key, search for its ARN.")
+            self.doubts.append(f"{UNKNOWN_KEY_TEXT} {OWNERS_TRAIL_TEXT} For a deleted key, search for its ARN.")
 
         # Each region records only the calls that it has served.
         region = key.region.lower() if key else ""
@@ -137,8 +143,14 @@ class ExtendedQuery:
             self.notes.append("This is a multi-Region key. Calls with its related keys are in their regions' trails.")
 
 
-def needs_links(query: Query) -> bool:
-    return follows_sessions(query) or bool(_alias_of(query) or _renamable_of(query))
+def follows_names(query: Query) -> bool:
+    """Whether the query has an alias, or a resource that can be renamed."""
+    return bool(_alias_of(query) or _renamable_of(query))
+
+
+def may_leave_account(query: Query) -> bool:
+    """Whether the caller is a role, whose sessions in other accounts only links reveal: no origin there names it."""
+    return "role/" in query.caller.lower() and not query.own_calls_only
 
 
 def follows_sessions(query: Query) -> bool:
@@ -212,7 +224,7 @@ class Links:
         keys = frozenset(arn for arn in (*linked, alias_key) if arn and arn.startswith(start))
         found.query, ids = replace(found.query, keys=keys), _listed(sorted(map(short_name, keys)))
         if not keys:
-            found.omissions.append(
+            found.doubts.append(
                 f"Only calls that named {text} are included, and a Decrypt needn't. No record shows its key: it may "
                 "be mistyped, another account's, or older than the trail. Search for the key's id."
             )
@@ -235,6 +247,7 @@ class Links:
             self._name_created_keys(found, sessions)
             del sessions[access_key_id]
         found.query = replace(found.query, sessions=frozenset(sessions))
+        found.session_accounts = set(sessions.values())
         elsewhere = Counter(account for account in sessions.values() if account not in accounts)
         if included := len(sessions) - elsewhere.total():
             found.notes.append(

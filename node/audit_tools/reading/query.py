@@ -1,4 +1,4 @@
-"""The filters of every search, and a search that streams the matching records in time order, without duplicates.
+"""The filters of every search, and a plain scan with them.
 
 Most queries name something rare. So a file's raw JSON is first searched for the query's strings, and only the records
 that contain them are decoded.
@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache, partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 from msgspec import Raw
@@ -20,7 +20,6 @@ from keycluster.node.audit_tools.reading.attributes import ATTRIBUTES, RESOURCE_
 from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
 from keycluster.node.audit_tools.reading.events import (
     Event,
-    SeenEvents,
     decode_event,
     decode_events,
     is_plain,
@@ -36,6 +35,7 @@ from keycluster.node.audit_tools.reading.filters import (
     short_name,
 )
 from keycluster.node.audit_tools.reading.iam_resources import IamResource, iam_resources, resource_named
+from keycluster.node.audit_tools.reading.time_order import FileMatches, MatchedRecord, TimeOrder
 
 CHOICES_MAX: Final = 11
 """With more operations or sessions than this, decoding a file is faster than a substring search for each."""
@@ -255,61 +255,12 @@ def _as_in_json(text: str) -> bytes:
     return msgspec.json.encode(text)[1:-1]
 
 
-class MatchedRecord(NamedTuple):
-    """A record that matches a query."""
-
-    time: datetime
-    """See `TrailFile.time_of`."""
-    event: Event
-    text: bytes
-    """The record's JSON, exactly as in its file."""
-
-
 def search(
     files: Sequence[TrailFile], question: Query, *, newest_first: bool, reporter: Reporter
 ) -> Iterator[MatchedRecord]:
-    """Scans files, without their summaries, for `in_time_order`. They must be sorted as `list_files` sorts them."""
-    ordered = files[::-1] if newest_first else files
-    return in_time_order(read_parts(ordered, partial(matching_records, question), reporter), newest_first=newest_first)
-
-
-def in_time_order(
-    by_file: Iterable[tuple[TrailFile, list[MatchedRecord]]], *, newest_first: bool
-) -> Iterator[MatchedRecord]:
-    """Sorts and deduplicates the records of files that come in that order.
-
-    With `newest_first`, a record is yielded as soon as no remaining file can have a newer one. Otherwise a day's
-    records are buffered, because a file's name doesn't give the time of its oldest record.
-    """
-    seen = SeenEvents()
-    waiting: dict[int, list[MatchedRecord]] = {}
-    """Buffered records, by minute since the epoch."""
-    for file, matching in by_file:
-        bound = _minute(file.newest if newest_first else file.oldest)
-        settled = [minute for minute in waiting if (minute > bound if newest_first else minute < bound)]
-        yield from _take(waiting, settled, newest_first=newest_first)
-        seen.turn_to(file)
-        for found in matching:
-            if seen.is_first(found.event):
-                waiting.setdefault(_minute(found.time), []).append(found)
-    yield from _take(waiting, list(waiting), newest_first=newest_first)
-
-
-def _minute(time: datetime) -> int:
-    return int(time.timestamp()) // 60
-
-
-def _take(
-    waiting: dict[int, list[MatchedRecord]], minutes: Iterable[int], *, newest_first: bool
-) -> Iterator[MatchedRecord]:
-    for minute in sorted(minutes, reverse=newest_first):
-        yield from sorted(waiting.pop(minute), key=_place, reverse=newest_first)
-
-
-def _place(found: MatchedRecord) -> tuple[datetime, str, int]:
-    """The sort key. Within a second, one writer's records keep the order in which it wrote them."""
-    chain = found.event.chain
-    return found.time, chain.incarnation, chain.number
+    """Scans files, without their summaries, in time order. They must be sorted as `list_files` sorts them."""
+    parts = read_parts(files[::-1] if newest_first else files, partial(matching_records, question), reporter)
+    return iter(TimeOrder((FileMatches(file, [records]) for file, records in parts), newest_first=newest_first))
 
 
 def matching_records(question: Query, file: TrailFile, content: bytes) -> list[MatchedRecord]:

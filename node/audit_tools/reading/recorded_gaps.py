@@ -1,34 +1,86 @@
 """Finds the gaps that a trail itself records: lost nodes, restores, removed files and absent nodes' directories."""
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from functools import partial
 from typing import Final
 
 import msgspec
 
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit.gaps import Gap, absent_node, lost_node, removed_files, restore
 from keycluster.node.audit.node_lists import NODE_LISTS, ListedNode, decode_node_list
 from keycluster.node.audit.removals import FOR_AGE, MINUTE_FORMAT, NOTES_BYTES_MAX, REMOVED, Removal
-from keycluster.node.audit_tools.reading.excerpts import ExcerptFinder
-from keycluster.node.audit_tools.reading.files import Reporter, TrailFile
-from keycluster.node.audit_tools.reading.query import Query, in_time_order, matching_records
+from keycluster.node.audit_tools.reading.account_files import AccountFiles
+from keycluster.node.audit_tools.reading.events import Event
+from keycluster.node.audit_tools.reading.excerpts import UnreadableFiles
+from keycluster.node.audit_tools.reading.files import ALWAYS, DATED, Period, Reporter
+from keycluster.node.audit_tools.reading.query import Query
+from keycluster.node.audit_tools.reading.restores import Restore, restore_of
+from keycluster.node.audit_tools.reading.search import TrailSearch
 from keycluster.node.audit_tools.reading.sources import Source, Span
+from keycluster.node.audit_tools.reading.trail_days import TrailDays
 
 _INCIDENTS: Final = Query(operation="AuditTrailGap RestoreRegion", succeeded=True)
 
 
-def recorded_gaps(files: Iterable[TrailFile], reporter: Reporter, *, uses_summaries: bool) -> Iterator[Gap]:
-    """`files` are those of the region's own trail. A gap is recorded after it has ended."""
-    finder = ExcerptFinder(lambda: [_INCIDENTS], uses_summaries=uses_summaries)
-    found = finder.read_parts(files, partial(matching_records, _INCIDENTS), reporter)
-    for time, event, _ in in_time_order(found, newest_first=False):
-        if event.event_name != "AuditTrailGap":
-            yield restore(int(time.timestamp()))
-        elif (gap := event.response_elements) is not None:
-            since = int(gap.delivered_until.timestamp()) if gap.delivered_until else 0
-            yield lost_node(gap.node_id or "", since, int((gap.removed_at or time).timestamp()))
+class Incidents:
+    """The restores and lost nodes in the region's own trail. Many accounts' bills share it, and read each day once.
+
+    All methods may raise OSError. Every call tells its `reporter` of the unreadable files of its days.
+    """
+
+    def __init__(self, sources: Sequence[Source], *, uses_summaries: bool) -> None:
+        self.uses_summaries = uses_summaries
+        self._sources = sources
+        self._trails: dict[str, TrailDays] = {}
+        self._events: dict[tuple[str, date], list[Event]] = {}
+        self._restores: dict[tuple[str, datetime], Restore] = {}
+        self._unreadable = UnreadableFiles()
+
+    def days(self, region: str) -> set[date]:
+        return self._trail(region).days
+
+    def gaps(self, region: str, since: datetime, reporter: Reporter) -> list[Gap]:
+        """A gap is recorded after it has ended, so this reads up to the present."""
+        events = self._read(region, [day for day in sorted(self.days(region)) if day >= since.date()], reporter)
+        return list(dict.fromkeys(filter(None, map(_gap_of, events))))
+
+    def restores(self, region: str, days: Sequence[date], reporter: Reporter) -> Iterator[Restore]:
+        for event in self._read(region, days, reporter):
+            if event.event_name == "RestoreRegion":
+                if (name := (region, event.write_time)) not in self._restores:
+                    self._restores[name] = restore_of(event, self._sources, reporter)
+                yield self._restores[name]
+
+    def _trail(self, region: str) -> TrailDays:
+        if region not in self._trails:
+            own = partial(AccountFiles, region=region, account=REGION_ACCOUNT, uses_summaries=self.uses_summaries)
+            self._trails[region] = TrailDays([own(source) for source in self._sources], Period(DATED, ALWAYS.end))
+        return self._trails[region]
+
+    def _read(self, region: str, days: Sequence[date], reporter: Reporter) -> list[Event]:
+        found = {day: list[Event]() for day in days if (region, day) not in self._events}
+        if found:
+            search = TrailSearch(_INCIDENTS, self._unreadable, uses_summaries=self.uses_summaries)
+            for file, parts in search.by_file(self._trail(region).each(list(found)), newest_first=False):
+                of_day = found.get(file.newest.date(), next(iter(found.values())))  # A file may be misplaced.
+                of_day += (record.event for records in parts for record in records)
+            self._events.update(((region, day), events) for day, events in found.items())
+        for file, why in self._unreadable.reasons.items():
+            if file.region == region and file.newest.date() in days:
+                reporter.cannot_read(file, why)
+        return [event for day in days for event in self._events[region, day]]
+
+
+def _gap_of(event: Event) -> Gap | None:
+    if event.event_name != "AuditTrailGap":
+        return restore(int(event.event_time.timestamp()))
+    if (gap := event.response_elements) is None:
+        return None
+    since = int(gap.delivered_until.timestamp()) if gap.delivered_until else 0
+    return lost_node(gap.node_id or "", since, int((gap.removed_at or event.event_time).timestamp()))
 
 
 def removal_gaps(

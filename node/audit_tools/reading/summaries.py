@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
+from functools import cached_property
 from itertools import groupby
 from typing import Final, NamedTuple, TypeVar
 
@@ -69,6 +70,7 @@ SCAN_MEMORY_MAX: Final = 2 << 20
 DAYS_AHEAD: Final = 8
 UNUSABLE: Final = (DamagedSummary, OSError, SourceFailed)
 """The errors of a summary that can't be read. Credentials may allow reading only `AWSLogs/`, so none is fatal."""
+_TAILS: Final = re.compile(r"(?:/(?:[01]\d|2[0-3])[0-5]\dZ_[^_/]{9,}+(?<=\.json\.gz))++", re.ASCII)
 
 
 class CountedRow(NamedTuple):
@@ -171,23 +173,25 @@ class StoredSummary:
     def __init__(self, source: Source, name: str, content: bytes | None = None) -> None:
         """`content` is the object's, if it has been read already."""
         self._source = source
-        self._name = name
+        self.name = name
         self._folder = layout.log_folder_of(name)
         self._content = source.read(name, OBJECT_BYTES_MAX) if content is None else content
         self.header, self._sections = decode_summary(self._content)
-        self.names = {self._folder + file.name for file in self.header.files}
-        """The full names of its log files."""
         # `audit verify` reads only the day's log files. A forgery that named any other object would escape it.
-        day = layout.day_prefix_in(self._folder)
-        pattern = re.compile(rf"{re.escape(day)}(?:[01]\d|2[0-3])[0-5]\dZ_[^_/]+\.json\.gz", re.ASCII)
-        if not newest_in(self.header.files[0].name) or not all(
-            pattern.fullmatch(one.name) for one in self.header.files
-        ):
+        start, count = f"/{layout.day_prefix_in(self._folder)}", len(self.header.files)
+        names = "/" + "/".join([file.name for file in self.header.files])  # One match for all is much faster.
+        is_of_day = names.count("/") == names.count(start) == count and _TAILS.fullmatch(names.replace(start, "/"))
+        if not (is_of_day and newest_in(self.header.files[0].name)):
             raise DamagedSummary("it isn't about its day's log files")
+
+    @cached_property
+    def names(self) -> set[str]:
+        """The full names of its log files."""
+        return {self._folder + file.name for file in self.header.files}
 
     def files(self) -> list[TrailFile]:
         """Returns its log files, oldest first. A `SummaryReader` that is given them doesn't read this object again."""
-        source, named_by = self._source, (self._name, self._content)
+        source, named_by = self._source, (self.name, self._content)
         return [TrailFile(source, name, newest, named_by) for name in sorted(self.names) if (newest := newest_in(name))]
 
     def load(self, sections: Collection[Section] = frozenset(Section), rows: RowPrefilter | None = None) -> Summary:
@@ -197,7 +201,7 @@ class StoredSummary:
     def content(self, section: Section) -> bytes:
         """Returns one of the header's sections, still compressed, if its checksum is right."""
         stored = self.header.sections[section]
-        apart = layout.section_name(self._name, section, stored.sha256)
+        apart = layout.section_name(self.name, section, stored.sha256)
         content = self._source.read(apart, OBJECT_BYTES_MAX) if stored.is_apart else self._sections[section]
         if checksum(content) != stored.sha256:
             raise DamagedSummary(f"its section {section} has the wrong checksum")
@@ -299,26 +303,38 @@ class SummaryReader:
         if not self._uses_stored:
             return None
         try:
-            stored, sections = StoredSummary(source, name, content), self._sections
-            counted = self.counted[layout.day_prefix(stored.header.files[0].name)]
-            if not stored.names <= files.keys() or counted.overlaps(stored.header.chains):
-                return None
-            if stored.header.read_times is not None and sections & COUNTED:
-                first, last = stored.header.read_times
-                if last < self._seconds.start or first >= self._seconds.stop:
-                    sections -= COUNTED
-                elif first not in self._seconds or last not in self._seconds:
-                    return None
-            summary = stored.load(sections, self._rows)
-        except SourceFailed:  # Each further summary could take a timeout. The log files show whether the store is down.
-            self._uses_stored = False
+            stored = StoredSummary(source, name, content)
+        except UNUSABLE as error:
+            self._note_failure(error)
             return None
-        except UNUSABLE:
-            return None
-        counted.update(stored.header.chains)
-        for covered in summary.names:
+        summary = self.of_finished(stored) if stored.names <= files.keys() else None
+        for covered in summary.names if summary else ():
             self._reporter.reads(files[covered])
         return summary
+
+    def of_finished(self, stored: StoredSummary) -> Summary | None:
+        """Loads a summary whose log files are all wanted, if it is usable. The reporter isn't told of those files."""
+        header, sections = stored.header, self._sections
+        counted = self.counted[layout.day_prefix(header.files[0].name)]
+        if not self._uses_stored or counted.overlaps(header.chains):
+            return None
+        if header.read_times is not None and sections & COUNTED:
+            first, last = header.read_times
+            if last < self._seconds.start or first >= self._seconds.stop:
+                sections -= COUNTED
+            elif first not in self._seconds or last not in self._seconds:
+                return None
+        try:
+            summary = stored.load(sections, self._rows)
+        except UNUSABLE as error:
+            self._note_failure(error)
+            return None
+        counted.update(header.chains)
+        return summary
+
+    def _note_failure(self, error: Exception) -> None:
+        # Each further summary could take a timeout. The log files show whether the store is down.
+        self._uses_stored &= not isinstance(error, SourceFailed)
 
     def scan(self, file: TrailFile) -> Iterator[Summary]:
         """Summarises a log file from its records, and reports it if it can't be read."""

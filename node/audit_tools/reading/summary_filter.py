@@ -1,6 +1,7 @@
 """Applies a search's filters to summaries. Their rows name no session, and no event but the last."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
 from typing import Final
 
 import msgspec
@@ -65,6 +66,11 @@ class SummaryFilter:
         names = (query.key, *query.keys) if query.key else [text for name, text in attributes if name == RESOURCE_NAME]
         self.key_endings = [_JSON.encode(short_name(fold(name)))[1:] for name in names]
         """JSON strings without their opening quote, in lower case."""
+
+    @staticmethod
+    @lru_cache(maxsize=8)
+    def of(query: Query) -> "SummaryFilter":
+        return SummaryFilter(query)
 
     def rows(self, summary: Summary) -> Iterator[CountedRow]:
         """Yields the rows that may have matching calls in the period."""

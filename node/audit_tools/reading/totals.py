@@ -1,19 +1,28 @@
-"""Adds up a search's matches from summaries, by role or by interval."""
+"""Adds up a search's matches, by caller or by interval: from summaries if they suffice, or else from its records."""
 
+import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from copy import deepcopy
+from typing import Final
 
-from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT, EventCount
+from keycluster.cluster.schema.operations import CUSTODY_EVENTS
+from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT, EventCount, LookupEventsRequest
 from keycluster.node.audit.summaries.builder import DAY_S
 from keycluster.node.audit.summaries.content import Kind, Section
-from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_role
-from keycluster.node.audit_tools.reading.counted import CountedCalls
+from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_group, add_to_role
+from keycluster.node.audit_tools.reading.days import Day, with_summaries_ahead
 from keycluster.node.audit_tools.reading.events import Event, Identity, SeenEvents
-from keycluster.node.audit_tools.reading.files import DATED, Reporter, TrailFile
-from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, QueryFilter, matching_records
-from keycluster.node.audit_tools.reading.summaries import CountedRow, Summary
+from keycluster.node.audit_tools.reading.excerpts import FILES_PER_BATCH
+from keycluster.node.audit_tools.reading.files import DATED, TrailFile, batched
+from keycluster.node.audit_tools.reading.query import Query, QueryFilter
+from keycluster.node.audit_tools.reading.search import FILE_WORK, TrailSearch
+from keycluster.node.audit_tools.reading.summaries import Summary, SummaryReader, by_folder
 from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter, kind_query, prefilter_of
-from keycluster.node.audit_tools.reading.untraced import UntracedCalls
+from keycluster.node.audit_tools.reading.time_order import FileMatches, MatchedRecord
+
+ROW_WORK: Final = 200
+"""The bytes that decoding a summary's row counts as."""
 
 
 class Histogram:
@@ -33,79 +42,140 @@ class Histogram:
         )
 
 
-def summaries_suffice(query: Query, interval: int = 0) -> bool:
-    """Whether summaries have the query's totals for intervals of this length or, without one, by role."""
-    return _uses_minutes(query, interval) or (interval % DAY_S == 0 and SummaryFilter(query).is_exact)
-
-
 def _uses_minutes(query: Query, interval: int) -> bool:
     return interval > 0 and interval % 60 == 0 and query == kind_query(query)
 
 
-def is_shown(account: str, file: TrailFile, event: Event) -> bool:
-    """An operator's search takes from the region's trail only the custody changes that their own trail lacks."""
-    return file.account == account or (event.is_custody_change and event.user_identity.account_id != account)
-
-
 class Totals:
-    """Fills `histogram` if there is an interval, and otherwise `groups`. It needs `summaries_suffice`."""
+    """Fills `histogram` if the request has an interval, and otherwise `groups`."""
 
-    def __init__(
-        self, query: Query, counted: CountedCalls, untraced: UntracedCalls, *, interval: int = 0, account: str = ""
-    ) -> None:
-        """`account` is that of a search through the API."""
+    def __init__(self, search: TrailSearch, request: LookupEventsRequest) -> None:
+        query, interval = search.query, request.interval_seconds or 0
         self.groups: dict[str, CallerGroup] = {}
         self.histogram = Histogram(interval)
-        self._query = query
-        self._filter = SummaryFilter(query)
-        self._counted = counted
-        self._untraced = untraced
-        self._account = account
+        self._search = search
+        self._by_role = bool(request.group_by_role)
+        self._filter = SummaryFilter.of(query)
         self._seen = SeenEvents()
-        self.rows = prefilter_of(map(SummaryFilter, (query, *untraced.queries)))
-        self.sections = self._filter.sections | {Section.OTHERS}
-        """The rows and sections that `add` needs. `OTHERS` has the records of `CountedCalls`."""
+        self._custody_changes: set[tuple[object, ...]] = set()
+        """The region's trail has a copy of each, and may be read long before the operator's."""
+        is_exact = _uses_minutes(query, interval) or (interval % DAY_S == 0 and self._filter.is_exact)
+        self.are_in_summaries = search.uses_summaries and is_exact and (interval > 0 or self._by_role)
+        """Whether `add_day` and `add_files` may be used. Otherwise it takes `add_matches`."""
+        sections = self._filter.sections | {Section.OTHERS}  # That has the records of `CountedCalls`.
         if _uses_minutes(query, interval):
-            self.sections = (self.sections - {Section.READS}) | {Section.MINUTES}
+            sections = (sections - {Section.READS}) | {Section.MINUTES}
+        rows = prefilter_of(map(SummaryFilter.of, (query, *search.untraced.queries)))
+        self.reader = SummaryReader(
+            sections, search.reporter, period=query.period, uses_stored=search.uses_summaries, rows=rows
+        )
 
-    def add(self, summary: Summary, reporter: Reporter) -> None:
-        """`summary` must come from a reader for the query's period."""
-        is_own = self._account in ("", summary.file(summary.header.files[0].name).account)
-        if is_own:
+    def add_trail(self, days: Iterable[Day]) -> None:
+        """Adds all of one account's days."""
+        self._seen = SeenEvents()
+        self.reader.counted.clear()
+        if not self.are_in_summaries:
+            for found in self._search.by_file(days, newest_first=True):
+                self.add_matches(found)
+            return
+        for day in with_summaries_ahead(self.reader, days):
+            _, left = self.add_day([day])
+            for _ in self.add_files(left):
+                pass
+
+    def add_matches(self, found: FileMatches) -> None:
+        for records in found.parts:
+            self._add_records(found.file, records)
+
+    def add_day(self, days: Sequence[Day], left_max: float = math.inf) -> tuple[list[Summary], list[TrailFile]]:
+        """Adds the day summaries of one date, unless they leave too many files. Returns them, and the files left."""
+        positions, summaries, left = deepcopy(self.reader.counted) if left_max < math.inf else None, [], []
+        for day in days:
+            self._search.note_day(day)
+            if day.finished is not None and (whole := self.reader.of_finished(day.finished)):
+                summaries.append(whole)
+                continue
+            covered = set[str]()
+            for folder in by_folder(day.files):
+                for summary in self.reader.of_day(folder):
+                    summaries.append(summary)
+                    covered.update(summary.names)
+            left += self.in_period(file for file in day.files if file.name not in covered)
+        if positions is not None and len(left) > left_max:
+            self.reader.counted = positions
+            return [], self.in_period(file for day in days for file in day.files)
+        for summary in summaries:
+            self._add_summary(summary)
+        return summaries, left
+
+    def in_period(self, files: Iterable[TrailFile]) -> list[TrailFile]:
+        return [file for file in files if file.may_have(self._search.query.period)]
+
+    def add_files(self, files: Iterable[TrailFile]) -> Iterator[list[TrailFile]]:
+        """Adds the files in steps, and yields those of each: a few with summaries, or one that had to be scanned."""
+        for batch in batched(files, FILES_PER_BATCH):
+            covered = set[str]()
+            for folder in by_folder(batch):
+                for summary in self.reader.of_files([file for file in folder if file.name not in covered]):
+                    self._add_summary(summary)
+                    covered.update(summary.names)
+            left = [file for file in batch if file.name not in covered]
+            self._search.expect(left)
+            if covered:
+                yield [file for file in batch if file.name in covered]
+            for file in left:
+                with self._search.reading(file):
+                    parts = file.parts()
+                    self._search.work += parts.size
+                    for summary in self.reader.summarise(file, parts):
+                        self._add_summary(summary)
+                yield [file]
+
+    def _add_summary(self, summary: Summary) -> None:
+        search = self._search
+        search.work += FILE_WORK * len(summary.header.files) + ROW_WORK * len(summary.reads.calls)
+        if search.is_own(summary.file(summary.header.files[0].name)):
             self._add_minutes(summary)
             for row in self._filter.rows(summary):
-                self._add(row.event, row.first, row.last)
-            for row in self._untraced_rows(summary):
-                self._untraced.add(row.event)
+                if search.shows(row.event):
+                    self._add(row.event, row.first, row.last)
+            for query in search.untraced.queries:
+                for row in SummaryFilter.of(query).rows(summary):
+                    search.untraced.add(row.event)
 
         def matches(file: TrailFile, content: bytes) -> list[MatchedRecord]:
-            if not file.may_have(self._query.period):
-                return []
-            if is_own:
-                self._counted.add_file(file, content)
-                self._untraced.add_file(file, content)
-            return matching_records(self._query, file, content)
+            return search.matches(file, content) if file.may_have(search.query.period) else []
 
-        for file, records in summary.records(matches, reporter):
-            self._seen.turn_to(file)
-            for time, event, _ in records:
-                if (is_own or is_shown(self._account, file, event)) and self._seen.is_first(event):
-                    self._add(event, int(time.timestamp()), int(time.timestamp()))
-
-    def _untraced_rows(self, summary: Summary) -> Iterator[CountedRow]:
-        return SummaryFilter(self._untraced.query).rows(summary) if self._untraced.is_looking else iter(())
+        for file, records in summary.records(matches, search.reporter):
+            self._add_records(file, records)
 
     def _add_minutes(self, summary: Summary) -> None:
         for kind, by_minute in summary.minutes:
-            if QueryFilter.of(self._query).matches_at_any_time(_example_of(kind)):
+            example = _example_of(kind)
+            if QueryFilter.of(self._search.query).matches_at_any_time(example) and self._search.shows(example):
                 for minute, calls in by_minute.items():
                     self.histogram.add(minute, calls, is_error=bool(kind.error_code))
 
-    def _add(self, event: Event, first: int, last: int) -> None:
+    def _add_records(self, file: TrailFile, records: list[MatchedRecord]) -> None:
+        self._seen.turn_to(file)
+        for time, event, text in records:
+            if self._is_first(event):
+                self._add(event, int(time.timestamp()), int(time.timestamp()), text)
+
+    def _is_first(self, event: Event) -> bool:
+        if event.chain.applied_at is None or event.operation not in CUSTODY_EVENTS:
+            return self._seen.is_first(event)
+        known = len(self._custody_changes)
+        self._custody_changes.add((event.event_id, event.event_name, event.chain.applied_at))
+        return len(self._custody_changes) > known
+
+    def _add(self, event: Event, first: int, last: int, text: bytes = b"") -> None:
         if self.histogram.interval:
             self.histogram.add(last, event.calls, is_error=bool(event.error_code))
-        else:
+        elif self._by_role:
             add_to_role(self.groups, event, first, last)
+        else:
+            add_to_group(self.groups, event, last, text)
 
 
 def _example_of(kind: Kind) -> Event:
@@ -118,6 +188,6 @@ def _example_of(kind: Kind) -> Event:
         recipient_account_id=kind.recipient_account_id,
         user_agent=CONSOLE_USER_AGENT if kind.is_console else None,
         error_code=kind.error_code,
-        user_identity=Identity(kind.caller_account_id),
+        user_identity=Identity(kind.caller_account_id, type="AWSAccount" if kind.is_copy else ""),
         read_only=True,
     )

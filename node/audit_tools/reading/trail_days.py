@@ -13,6 +13,7 @@ from operator import attrgetter, itemgetter
 from typing import Final
 
 from keycluster.node.audit_tools.reading.account_files import AccountFiles
+from keycluster.node.audit_tools.reading.days import Day, Listing
 from keycluster.node.audit_tools.reading.files import ALWAYS, FILE_SPAN, Period, TrailFile, batched, newest_in
 from keycluster.node.audit_tools.reading.finished_days import FinishedDays, finished_summaries
 from keycluster.node.audit_tools.reading.sources import RECORDS, Source, Span, spans_of
@@ -23,6 +24,9 @@ _DEPTH: Final = 3
 """The levels of directories below a region's: year, month and day."""
 _DATE_PATH: Final = re.compile(r"\d{4}/(?:\d\d/){0,2}", re.ASCII)
 """Matches those directories. Any other may have strays of any day."""
+
+_Listed = tuple[tuple[int, str], Source, Listing]
+"""The index of a day with its directory, and that directory's content in one source."""
 
 
 def trails_in(sources: Sequence[Source], *, account: str = "", uses_summaries: bool = False) -> Iterator[AccountFiles]:
@@ -77,20 +81,21 @@ class TrailDays:
                 self._strays[file.newest.date()].append(file)
                 self.trails.add(trail)
 
-    def by_day(self, days: Sequence[date]) -> Iterator[tuple[date, list[TrailFile]]]:
-        """Yields those of the days that have files, in the given order. A day's files come oldest first.
+    def each(self, days: Sequence[date]) -> Iterator[Day]:
+        """Yields these days' directories that have files, in the order of the days. A bucket is listed ahead.
 
-        Days are whole, because a day summary is used only if all of its files are listed. A bucket is listed ahead.
+        Days are whole, because a day summary is used only if all of its files are listed. Strays form one more.
         """
-        strays = ((place, self._strays[day]) for place, day in enumerate(days) if day in self._strays)
+        strays: Iterator[_Listed] = (
+            ((place, ""), files[0].source, files) for place, day in enumerate(days) if (files := self._strays.get(day))
+        )
         merged = heapq.merge(strays, *(self._list(source, days) for source in self._folders), key=itemgetter(0))
-        for place, parts in groupby(merged, itemgetter(0)):
-            if files := sorted(chain.from_iterable(part for _, part in parts), key=attrgetter("newest", "name")):
-                yield days[place], files
+        for (place, _), group in groupby(merged, itemgetter(0)):
+            if found := [(source, listing) for _, source, listing in group if listing]:
+                yield Day(days[place], found[0][0], [listing for _, listing in found])
 
-    def _list(self, source: Source, days: Sequence[date]) -> Iterator[tuple[int, list[TrailFile]]]:
-        """Yields the files of each of the days' directories, with the day's index."""
-        places = {one: place for place, day in enumerate(days) for one in self._folders[source].get(day, ())}
+    def _list(self, source: Source, days: Sequence[date]) -> Iterator[_Listed]:
+        places = {one: place for place, day in enumerate(days) for one in sorted(self._folders[source].get(day, ()))}
         finished = self._finished[source]
         for folders in batched(places, FOLDERS_AHEAD):
             summaries = dict(finished_summaries({one: finished[one] for one in folders if one in finished}))
@@ -102,17 +107,20 @@ class TrailDays:
                 if newest := newest_in(name):
                     listed[folder].append(TrailFile(source, name, newest))
             for one in folders:
-                yield places[one], summaries.pop(one).files() if one in summaries else listed.pop(one)
+                yield (places[one], one), source, summaries.pop(one) if one in summaries else listed.pop(one)
 
     def files(self, *, newest_first: bool) -> Iterator[TrailFile]:
-        for _, files in self.by_day(sorted(self.days, reverse=newest_first)):
+        for _, days in groupby(self.each(sorted(self.days, reverse=newest_first)), attrgetter("date")):
+            files = sorted(chain.from_iterable(day.files for day in days), key=attrgetter("newest", "name"))
             yield from reversed(files) if newest_first else files
 
     def first_file(self, *, newest_first: bool) -> TrailFile | None:
         """Returns the first of `files` that can have a record of the period, without listing further days."""
+        first = max if newest_first else min
         for day in sorted(self.days, reverse=newest_first):
-            if found := [file for _, files in self.by_day([day]) for file in files if file.may_have(self._period)]:
-                return found[-1 if newest_first else 0]
+            files = (file for one in self.each([day]) for file in one.files if file.may_have(self._period))
+            if found := first(files, key=attrgetter("newest", "name"), default=None):
+                return found
         return None
 
 

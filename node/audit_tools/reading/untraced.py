@@ -18,8 +18,8 @@ UNTRACED_TEXT: Final = (
 class UntracedCalls:
     """Looks for one record without an origin that matches all of a query's filters except the caller."""
 
-    def __init__(self, query: Query, *, is_found: bool = False) -> None:
-        self.is_found = is_found
+    def __init__(self, query: Query) -> None:
+        self.is_found = False
         self.query = replace(query, caller="", untraced=True)
         """Selects the records for `add`."""
         self._wanted = QueryFilter(query)

@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 
 import apsw
 
-from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.node.audit.gaps import RESTORE, Gap, overlapping
 from keycluster.node.audit.summaries.content import Section
 from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from keycluster.node.audit_tools.reading.call_counts import CallCounts
+from keycluster.node.audit_tools.reading.days import Day, cover
 from keycluster.node.audit_tools.reading.events import Event, decode_events
 from keycluster.node.audit_tools.reading.files import (
     ALWAYS,
@@ -33,8 +33,8 @@ from keycluster.node.audit_tools.reading.files import (
 from keycluster.node.audit_tools.reading.inventories import Inventory, ListedKey, Position
 from keycluster.node.audit_tools.reading.key_records import KeyRecords
 from keycluster.node.audit_tools.reading.lifecycles import Month, full_hour, next_hour
-from keycluster.node.audit_tools.reading.recorded_gaps import absent_nodes, recorded_gaps, removal_gaps
-from keycluster.node.audit_tools.reading.restores import Restore, restore_of
+from keycluster.node.audit_tools.reading.recorded_gaps import Incidents, absent_nodes, removal_gaps
+from keycluster.node.audit_tools.reading.restores import Restore
 from keycluster.node.audit_tools.reading.scratch import ScratchSeenEvents, SortedTable, open_scratch
 from keycluster.node.audit_tools.reading.sources import Source
 from keycluster.node.audit_tools.reading.summaries import Summary, SummaryReader
@@ -139,10 +139,14 @@ class BilledTrail:
     region: str = ""
     """Empty for all regions."""
     uses_summaries: bool = True
-    expects: Callable[[int], object] = lambda _files: None
-    """A progress callback. It receives estimates of the number of files that remain to be read."""
+    progress: Callable[[int, int], object] = lambda _done, _total: None
+    """Receives the number of files that have been read, and an estimate of their total."""
     known_gaps: Sequence[Gap] = ()
     """The gaps that a node knows of, beside those that the trail records."""
+    by_owner: bool = False
+    """See `call_counts.py`."""
+    incidents: Incidents | None = None
+    """Those of the same sources, if other bills share them."""
 
 
 def damaged_files(count: int) -> str:
@@ -164,17 +168,18 @@ def count_months(
 
     A month's `calls` and `keys` are in `scratch`, and are valid until the next month is yielded.
     """
-    counts = CallCounts(trail.account, scratch)
+    counts = CallCounts(trail.account, scratch, by_owner=trail.by_owner)
+    incidents = trail.incidents or Incidents(trail.sources, uses_summaries=trail.uses_summaries)
     names = (
         [trail.region]
         if trail.region
         else sorted({one.region for one in trails_in(trail.sources, account=trail.account)})
     )
-    regions = [one for name in names if (one := _RegionReader(trail, name, scratch)).oldest]
+    regions = [one for name in names if (one := _RegionReader(trail, name, scratch, incidents)).oldest]
     for region in regions:
         region.read(months, counts)
     counts.flush()
-    gaps = list(_recorded_gaps(trail, names, since=months[0].begin))
+    gaps = list(_recorded_gaps(trail, names, incidents, since=months[0].begin))
     oldest = min((region.oldest for region in regions if region.oldest), default=None)
 
     for month in months:
@@ -207,14 +212,15 @@ def count_months(
         )
 
 
-def _recorded_gaps(trail: BilledTrail, regions: Sequence[str], *, since: datetime) -> Iterator[Gap]:
+def _recorded_gaps(
+    trail: BilledTrail, regions: Sequence[str], incidents: Incidents, *, since: datetime
+) -> Iterator[Gap]:
     # Without a file of the account, its region may be among those whose files are absent.
     for region in regions or [""]:
         yield from removal_gaps(trail.sources, [trail.account], region)
         yield from absent_nodes(trail.sources, region)
-    own = [one for region in regions for one in _files_of(trail, REGION_ACCOUNT, region)]
-    files = TrailDays(own, Period(since, ALWAYS.end)).files(newest_first=False)
-    yield from recorded_gaps(files, trail.reporter, uses_summaries=trail.uses_summaries)
+    for region in regions:
+        yield from incidents.gaps(region, since, trail.reporter)
 
 
 def _omissions(trail: BilledTrail, month: Month, recorded: Sequence[Gap]) -> list[str]:
@@ -245,19 +251,17 @@ def _begins_late(oldest: datetime, month: Month, keys: Iterable[KeyHours]) -> bo
     )
 
 
-def _files_of(trail: BilledTrail, account: str, region: str) -> list[AccountFiles]:
-    return [AccountFiles(source, region, account, uses_summaries=trail.uses_summaries) for source in trail.sources]
-
-
 class _RegionReader:
     """Reads the days of one region that a bill needs."""
 
-    def __init__(self, trail: BilledTrail, region: str, scratch: apsw.Connection) -> None:
+    def __init__(self, trail: BilledTrail, region: str, scratch: apsw.Connection, incidents: Incidents) -> None:
         self._trail = trail
         self._region = region
         self._seen = ScratchSeenEvents(scratch, f"calls in {region}")
-        self._own = TrailDays(_files_of(trail, trail.account, region), Period(DATED, ALWAYS.end))
-        self._regions = TrailDays(_files_of(trail, REGION_ACCOUNT, region), Period(DATED, ALWAYS.end))
+        own = [AccountFiles(one, region, trail.account, uses_summaries=trail.uses_summaries) for one in trail.sources]
+        self._own = TrailDays(own, Period(DATED, ALWAYS.end))
+        self._incidents = incidents
+        self._files_read = 0
         self._reader = partial(SummaryReader, reporter=trail.reporter, uses_stored=trail.uses_summaries)
         self.keys = KeyRecords(trail.account, region, scratch, self._read_inventory)
         first = self._own.first_file(newest_first=False)
@@ -266,7 +270,7 @@ class _RegionReader:
     def read(self, months: Sequence[Month], counts: CallCounts) -> None:
         period = Period(months[0].begin, months[-1].end)
         first, beyond = period.begin.date(), (period.end + FILE_SPAN).date()
-        days = sorted(self._own.days | self._regions.days)
+        days = sorted(self._own.days | self._incidents.days(self._region))
         self._read_calls([day for day in days if first <= day < beyond], period, counts)
 
         for day in reversed([day for day in days if day < first]):
@@ -280,7 +284,7 @@ class _RegionReader:
             self._read_keys(later)
 
     def _read_calls(self, days: Sequence[date], period: Period, counts: CallCounts) -> None:
-        for summary in self._reader(_FOR_CALLS, period=period).read(self._files(self._own, days)):
+        for summary in self._summaries(self._reader(_FOR_CALLS, period=period), days):
             counts.add_reads(summary.day, summary.reads)
             for file, event in self._events([summary]):
                 self.keys.add(event, file)
@@ -290,28 +294,32 @@ class _RegionReader:
         self._read_restores(days)
 
     def _read_keys(self, days: Sequence[date]) -> None:
-        for file, event in self._events(self._reader(_FOR_KEYS).read(self._files(self._own, days))):
+        for file, event in self._events(self._summaries(self._reader(_FOR_KEYS), days)):
             self.keys.add(event, file)
         self._read_restores(days)
 
     def _read_restores(self, days: Sequence[date]) -> None:
-        for _, event in self._events(self._reader({Section.LIFECYCLES}).read(self._files(self._regions, days))):
-            if event.event_name == "RestoreRegion" and not event.error_code:
-                self.keys.add_restore(restore_of(event, self._trail.sources, self._trail.reporter))
+        for restore in self._incidents.restores(self._region, days, self._trail.reporter):
+            self.keys.add_restore(restore)
 
     def _read_inventory(self, inventory: Inventory) -> Iterator[tuple[ListedKey, Position]]:
         """Reads its keys, which the first reading skipped: a year has too many inventories to keep them all."""
         days, reporter = sorted({file.newest.date() for file in inventory.files}), self._trail.reporter
-        for found in self._reader({Section.INVENTORIES}).cover(self._files(self._own, days)):
+        for found in cover(self._reader({Section.INVENTORIES}), self._own.each(days)):
             if isinstance(found, Summary):
                 yield from (key for _, keys in found.records(inventory.decode, reporter) for key in keys)
             elif found in inventory.files:
                 yield from (key for _, keys in read_parts([found], inventory.decode, reporter) for key in keys)
 
-    def _files(self, trail: TrailDays, days: Sequence[date]) -> Iterator[TrailFile]:
-        for done, (_, files) in enumerate(trail.by_day(days)):
-            self._trail.expects(len(files) * (len(days) - done))
-            yield from files
+    def _summaries(self, reader: SummaryReader, days: Sequence[date]) -> Iterator[Summary]:
+        for found in cover(reader, self._showing_progress(days)):
+            yield from [found] if isinstance(found, Summary) else reader.scan(found)
+
+    def _showing_progress(self, days: Sequence[date]) -> Iterator[Day]:
+        for day in self._own.each(days):
+            self._trail.progress(self._files_read, self._files_read + day.count * (len(days) - days.index(day.date)))
+            self._files_read += day.count
+            yield day
 
     def _events(self, summaries: Iterable[Summary]) -> Iterator[tuple[TrailFile, Event]]:
         for summary in summaries:

@@ -12,7 +12,7 @@ from keycluster.cluster.environment import HelperFailed, LookupLimits
 from keycluster.cluster.wire.errors import KMSInternalException, OperationNotPermittedException
 from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsResponse
 from keycluster.node.audit import lookup_messages as messages
-from keycluster.node.audit.lookup_service import FRESH_S_MIN, IDLE_S, ReportParts, TrailLookup
+from keycluster.node.audit.lookup_service import FRESH_S_MIN, IDLE_S, LINGER_S, ReportParts, TrailLookup
 from keycluster.node.config import AuditConfig
 
 
@@ -148,3 +148,21 @@ async def test_only_as_many_reports_run_as_the_budget_allows(autojump_clock, rep
         for account in "abc":
             await ask(messages.CountUsage(account, 0.0, (), may_refresh=True))
         assert helpers.running == reports
+
+
+async def test_reports_that_follow_each_other_share_a_process(autojump_clock):
+    async with running(reports=1) as (helpers, ask):
+        for account in "abc":
+            await ask(messages.CountUsage(account, 0.0, (), may_refresh=True))
+        assert (helpers.started, helpers.accounts) == (1, list("abc"))
+        await trio.sleep(LINGER_S + 1)
+        assert helpers.running == 0
+
+
+async def test_other_months_shorten_no_pause_except_the_auditors(autojump_clock):
+    async with running() as (helpers, ask):
+        helpers.seconds = 100
+        for month, is_audit, count in (("01", False, 1), ("02", False, 1), ("02", True, 2)):
+            await ask(messages.CountUsage("a", 0.0, (), may_refresh=True, only_month=month, is_audit=is_audit))
+            await trio.sleep(101)
+            assert len(helpers.accounts) == count

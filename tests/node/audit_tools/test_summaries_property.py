@@ -73,11 +73,21 @@ def operation_of(event):
     return f"sts:{event['eventName']}" if event["eventSource"].startswith("sts.") else event["eventName"]
 
 
-def expected_bill(world, events, account, month):
+def without_copies(events):
+    return [event for event in events if event["userIdentity"].get("type") != "AWSAccount"]
+
+
+def payer_of(event, by_owner):
+    owners = [resource["accountId"] for resource in event.get("resources", ()) if by_owner and "errorCode" not in event]
+    return [*owners, event["userIdentity"]["accountId"]][0]
+
+
+def expected_bill(world, events, account, month, *, by_owner=False):
+    """It uses only the callers' own records, whereas a bill by owner reads the owner's copies."""
     begin, end = int(month.begin.timestamp()), int(month.end.timestamp())
     calls, refused, hours = Counter(), Counter(), Counter()
-    for event in events:
-        is_own_call = event["eventType"] == "AwsApiCall" and event["userIdentity"]["accountId"] == account
+    for event in without_copies(events):
+        is_own_call = event["eventType"] == "AwsApiCall" and payer_of(event, by_owner) == account
         is_billed = event["eventSource"] == "kms.amazonaws.com" or event["eventName"] == "RefusedRequests"
         if is_own_call and is_billed and begin <= event["second"] < end:
             name = [*keys_of(event), ""][0], event["eventName"]
@@ -144,6 +154,19 @@ def test_bills(world, account, opened, tmp_path):
     assert opened <= {account, "000000000000"}
 
 
+@pytest.mark.parametrize("by_owner", [False, True])
+def test_all_accounts_bills(world, by_owner, capsys):
+    events, options = scan(world.folders), ["--all-accounts", "--json", *["--by-owner"] * by_owner]
+    for month in MONTHS[1:4]:
+        main(["audit", "usage", *map(str, world.folders), f"--month={month}", *options])
+        assert {
+            one["account"]: {
+                (row["key"] or "", row["operation"]): (row["calls"], row["refused"]) for row in one["calls"]
+            }
+            for one in json.loads(capsys.readouterr().out)
+        } == {account: expected_bill(world, events, account, month, by_owner=by_owner)[0] for account in ACCOUNTS}
+
+
 def searches(events, draw):
     """Yields filters, with the events that match. Periods begin and end inside days and files."""
     used = sorted(key for event in events for key in keys_of(event))
@@ -184,14 +207,18 @@ def expected_callers(events):
     }
 
 
+@pytest.mark.parametrize("in_all_accounts", [None, True])
 @pytest.mark.parametrize("account", ACCOUNTS)
-def test_searches_at_a_node(world, account, opened):
+def test_searches_at_a_node(world, account, in_all_accounts, opened):
     folder, draw, worker = world.folders[0], world.queries(account), Worker(ExitStack(), MEMORY)
 
     def pages(**fields):
         cursor, seconds = "", draw.choice((0, 60))  # Without time, each page does the least that it can.
+        request, moves = LookupEventsRequest(**fields, in_all_accounts=in_all_accounts), draw.choice((0, 0.5, 1))
         while True:
-            search = Search(account, LookupEventsRequest(**fields), cursor, now=NOW.timestamp())
+            if draw.random() < moves:  # As if another node served the page.
+                worker.caches.streams.clear()
+            search = Search(account, request, cursor, now=NOW.timestamp())
             page = worker.run(Task(REGION, bytes(folder), search, MEMORY, seconds))
             assert isinstance(page, SearchPage), page
             assert not page.response.unreadable_files
@@ -199,7 +226,9 @@ def test_searches_at_a_node(world, account, opened):
             if not (cursor := page.cursor):
                 return
 
-    for filters, expected in searches(scan([folder], account), draw):
+    for filters, matching in searches(scan([folder], account), draw):
+        # The caller's own account finds its calls, unless only this one knows the alias.
+        expected = without_copies(matching) if in_all_accounts and filters.get("key") != ALIAS else matching
         filters["no_summaries"] = draw.random() < 0.2
         found = [event for page in pages(**filters, max_results=draw.choice((20, 200))) for event in page.events]
         assert sorted(event.event_id for event in found) == sorted(event["eventID"] for event in expected), filters
@@ -214,10 +243,12 @@ def test_searches_at_a_node(world, account, opened):
     assert opened == {account}
 
 
-def test_searches_of_files(world, capsys):
+@pytest.mark.parametrize("options", [[], ["--all-accounts"]], ids=str)
+def test_searches_of_files(world, options, capsys):
     flags = {"principal": "caller", "result": "error", "start_time": "since", "end_time": "until"}
-    for filters, expected in searches(scan(world.folders), world.queries("files")):
-        command = ["audit", "query", *map(str, world.folders), "--json"]
+    for filters, matching in searches(scan(world.folders), world.queries("files")):
+        expected = without_copies(matching) if options else matching
+        command = ["audit", "query", *map(str, world.folders), "--json", *options]
         for name, value in filters.items():
             text = f"{datetime.fromtimestamp(value, UTC):%Y-%m-%dT%H:%M:%S}" if name.endswith("time") else value
             command += [f"--{flags.get(name, name)}", text]

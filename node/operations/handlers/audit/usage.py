@@ -5,23 +5,27 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import trail
 from keycluster.cluster.wire.errors import InvalidMarkerException, ValidationException
 from keycluster.node.audit.completeness import completeness
-from keycluster.node.audit.lookup_messages import KEYS_PER_PART, CountUsage
+from keycluster.node.audit.lookup_messages import KEYS_PER_PART, USAGE_MONTHS, CountUsage
 from keycluster.node.audit.lookup_service import ReportParts
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.handlers.audit.lookup import read_trail
 from keycluster.node.operations.handlers.pagination import Listing, give, take
 
 KEYS_DEFAULT: Final = 50
+MONTH_TEXT: Final = "Month must be one of the last twelve months."
 
 
 def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsageResponse:
     call.authorise()
     now = call.node.now() / SECOND
     month = request.month or _month_of(now)
+    if not 0 <= _number_of(_month_of(now)) - _number_of(month) < USAGE_MONTHS:
+        raise ValidationException(MONTH_TEXT)
     listing = Listing(call.operation.name, call.caller, month)
     position = "0 " if request.marker is None else take(call.node.keyring, listing, request.marker)
     offset_text, _, version = position.partition(" ")
@@ -34,6 +38,9 @@ def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsag
         may_refresh=request.marker is None,
         no_summaries=bool(request.no_summaries),
         completeness=completeness(call.node.view, call.node.region_record, call.node.now()),
+        only_month=month if request.only_month else "",
+        by_owner=bool(request.by_owner),
+        is_audit=call.caller.scope == Scope.AUDIT,
     )
     report = read_trail(call, query, ReportParts)
     if version and version != f"{report.status.computed_at}":
@@ -45,7 +52,7 @@ def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsag
         return trail.GetUsageResponse(status=replace(report.status, computed_at=None), month=month)
     totals = report.part(month, trail.GetUsageResponse)
     if totals is None:
-        raise ValidationException("Month must be one of the last twelve months.")
+        raise ValidationException(MONTH_TEXT)
     keys = (report.part(f"{month}/{part}", tuple[trail.KeyUsage, ...]) or ())[first:][: request.limit or KEYS_DEFAULT]
     marker = None
     if offset + len(keys) < totals.key_count:
@@ -56,6 +63,10 @@ def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsag
 
 def _month_of(unix_seconds: float) -> str:
     return time.strftime("%Y-%m", time.gmtime(unix_seconds))
+
+
+def _number_of(month: str) -> int:
+    return int(month[:4]) * 12 + int(month[5:])
 
 
 HANDLERS: Final[dict[str, Handler]] = {"GetUsage": get_usage}

@@ -9,8 +9,7 @@ import pytest
 from keycluster.client.trail_search import by_caller
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT, LookupAttribute
 from keycluster.node.audit.record import RecordedCaller, RequestOrigin
-from keycluster.node.audit_tools.lookup import file_cache, pages, paging
-from keycluster.node.audit_tools.reading.files import list_files
+from keycluster.node.audit_tools.lookup import paging
 from keycluster.node.audit_tools.reading.filters import NeverMatches
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.simulations.benchmarks.trail_search import arn, deliver
@@ -73,8 +72,9 @@ def trail(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_hurried", [False, True], ids=["full pages", "one file a page"])
+@pytest.mark.parametrize("node", [{}, {"changes_node": False}, {"changes_node": False, "stream_bytes": 9_000}], ids=str)
 @pytest.mark.parametrize("name", FILTERS)
-def test_pages_have_each_match_once_and_in_order(trail, monkeypatch, name, is_hurried):
+def test_pages_have_each_match_once_and_in_order(trail, monkeypatch, name, node, is_hurried):
     source, records = trail
     fields, matches = FILTERS[name]
     monkeypatch.setattr(paging, "WORK_MIN", 0 if is_hurried else 1 << 40)
@@ -83,7 +83,7 @@ def test_pages_have_each_match_once_and_in_order(trail, monkeypatch, name, is_hu
     )
     assert expected
     for way in both_ways(source.root):
-        found = [event for page in all_pages(source, **way, max_results=7, **fields) for event in page.events]
+        found = [event for page in all_pages(source, **way, **node, max_results=7, **fields) for event in page.events]
         ids = [event.cloud_trail_event.partition('"requestID":"')[2].partition('"')[0] for event in found]
         assert ids == [one.request_id for one in reversed(expected)]
 
@@ -96,13 +96,14 @@ def test_counts_from_summaries_equal_those_from_files(trail):
 
 
 @pytest.mark.parametrize("page_bytes", [1, 5_000, 1 << 20])
-def test_groups_count_each_callers_events_however_small_a_page_is(tmp_path, monkeypatch, page_bytes):
+@pytest.mark.parametrize("changes_node", [False, True])
+def test_groups_count_each_callers_events_however_small_a_page_is(tmp_path, monkeypatch, page_bytes, changes_node):
     users = [RecordedCaller(f"arn:aws:iam::{ACCOUNT}:user/u{number}", f"AIDA{number}") for number in range(7)]
     records = [record(number, f"2026-12-20T04:{number:02}", caller=users[number**2 % 7]) for number in range(1, 41)]
     for first in (0, 20):
         deliver(tmp_path, records[first : first + 20], segment=first)
     monkeypatch.setattr(paging, "PAGE_BYTES_MAX", page_bytes)
-    found = list(all_pages(DirectorySource(tmp_path), group_by_caller=True))
+    found = list(all_pages(DirectorySource(tmp_path), group_by_caller=True, changes_node=changes_node))
     totals = by_caller(group for page in found for group in page.callers)
     assert {one.principal: one.events for one in totals} == Counter(one.caller.principal for one in records)
     assert max(one.last_time for one in totals) - min(one.first_time for one in totals) == 39 * 60
@@ -139,18 +140,14 @@ def test_a_search_in_parts_equals_one_in_whole_files(trail, monkeypatch, name, k
     whole = list(all_pages(trail[0], **kind, **FILTERS[name][0]))
     for limit in ("parts.WHOLE_BYTES_MAX", "parts.PART_BYTES", "files.BLOCK_BYTES_MAX"):
         monkeypatch.setattr(f"keycluster.node.audit_tools.reading.{limit}", 500)
-    monkeypatch.setattr(pages, "PARTS_KEPT", 2)
     assert list(all_pages(trail[0], **kind, **FILTERS[name][0])) == whole
 
 
-def test_the_file_cache_keeps_the_files_that_were_used_last(trail, monkeypatch):
-    monkeypatch.setattr(file_cache, "FILE_BYTES_MIN", 0)
-    first, second, third = list_files([trail[0]])[:3]
-    cache = file_cache.FileCache(bytes_max=sum(len(file.read()) for file in (first, second, third)) - 1)
-    for file in (first, second, third):
-        cache.get(first)
-        cache.split(file, file.read())
-    assert [cache.get(file) is not None for file in (first, second, third)] == [True, False, True]
+def test_a_node_continues_its_own_search_without_reading_a_file_again(trail, monkeypatch):
+    names, read = Counter(), DirectorySource.read
+    monkeypatch.setattr(DirectorySource, "read", lambda *given: names.update([given[1]]) or read(*given))
+    assert len(list(all_pages(trail[0], max_results=1, no_summaries=True, changes_node=False))) >= len(trail[1])
+    assert set(names.values()) == {1}
 
 
 @pytest.mark.parametrize("content", [b"junk", gzip.compress(b'{"Records":[1]}')], ids=["no gzip", "no record"])
@@ -168,12 +165,12 @@ def test_a_filter_that_can_never_match_is_an_error(trail, field):
         next(all_pages(trail[0], **{field: "no such/thing"}))
 
 
-def test_a_busy_second_is_decoded_in_batches_with_the_same_result(tmp_path, monkeypatch):
+@pytest.mark.parametrize("stream_bytes", [1, 9_000, 20_000])
+def test_a_second_with_more_events_than_a_stream_may_hold(tmp_path, stream_bytes):
     deliver(tmp_path, [record(number, "2026-12-20T04:00") for number in range(1, 12)])
 
-    def found():
-        return [event for page in all_pages(DirectorySource(tmp_path), max_results=3) for event in page.events]
+    def found(**limit):
+        return [event for page in all_pages(DirectorySource(tmp_path), max_results=3, **limit) for event in page.events]
 
     whole = found()
-    monkeypatch.setattr("keycluster.node.audit_tools.lookup.pages.RECORDS_PER_STEP", 2)
-    assert (len(whole), found()) == (11, whole)
+    assert (len(whole), found(stream_bytes=stream_bytes, changes_node=False)) == (11, whole)

@@ -123,8 +123,8 @@ def test_results_equal_a_scans_however_small_the_limits_are(untidy, monkeypatch,
         expected = result(untidy, no_summaries=True, **fields, **kind)
         assert expected[0]
         assert result(untidy, **fields, **kind) == expected
-        if kind and (not are_rows_exact or kind == {"interval_seconds": 120}):
-            continue  # A scan's totals are deduplicated only within a page.
+        # A scan's totals are deduplicated only at one node.
+        is_scan = kind and (not are_rows_exact or kind == {"interval_seconds": 120})
         with monkeypatch.context() as patch:
             for module, limit, value in (
                 (paging, "PAGE_BYTES_MAX", 3_000),
@@ -134,7 +134,8 @@ def test_results_equal_a_scans_however_small_the_limits_are(untidy, monkeypatch,
                 (excerpts, "EXCERPT_BYTES_MAX", 1),
             ):
                 patch.setattr(module, limit, value)
-                assert result(untidy, **fields, **kind) == expected, (kind, limit)
+                for changes_node in {False, not is_scan}:
+                    assert result(untidy, **fields, **kind, changes_node=changes_node) == expected, (kind, limit)
 
 
 @pytest.mark.slow

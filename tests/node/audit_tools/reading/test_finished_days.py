@@ -1,7 +1,6 @@
 """Readers don't list a finished day, and still find every file that a listing would."""
 
 import shutil
-from datetime import date
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -86,7 +85,6 @@ class Trail:
 
         files = AccountFiles(Noting(self.root), REGION, ACCOUNT, uses_summaries=uses_summaries)
         assert sorted(file.name for file in TrailDays([files]).files(newest_first=False)) == everything
-        assert sorted(file.name for day in files.by_day(date.min, date.max) for file in day) == everything
         return listed
 
     def mislisted(self):

@@ -124,7 +124,7 @@ def test_search_finds_what_is_there(
 
     def place(one: dict[str, Any]) -> tuple[Any, ...]:
         chain = one["additionalEventData"]["keycluster"]
-        return one["time"], chain["incarnation"], chain["number"], one["recipientAccountId"]
+        return int(one["time"].timestamp()), chain["incarnation"], chain["number"], one["recipientAccountId"]
 
     expected.sort(key=place, reverse=newest_first)
     heard = Heard()

@@ -204,7 +204,8 @@ class EventfulTrail:
         principal = f"arn:aws:sts::{account}:assumed-role/{role}/s{session}"
         caller = Caller(account, principal, f"ASIA{account}{role[:3].upper()}{session}", 1, "", f"AROA{account}{role}")
         arn, operation = self.machine.arn(key_id, key.account), draw.choice(("DescribeKey", "GenerateDataKey"))
-        request = getattr(wire, f"{operation}Request")(key_id=draw.choice((arn, key_id)))
+        name = draw.choice((arn, key_id if account == key.account else arn))
+        request = getattr(wire, f"{operation}Request")(key_id=name)
         error = AccessDeniedException("denied") if draw.random() < 0.2 else None
         answer = CallResult(1, operation, caller, None, error, request, details=CallDetails({arn: BOTH}))
         node.trail.note(answer, caller, RequestOrigin("192.0.2.1"), draw.randbytes(16).hex())

@@ -1,0 +1,174 @@
+"""Runs a `LookupEvents` request for `keycluster audit query` at a node, in one account or in each."""
+
+import argparse
+import heapq
+import math
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import asdict, replace
+
+from keycluster.cli.audit.accounts import Account, Failures, all_in_region, check_auditor, one_in_region
+from keycluster.cli.audit.searches import Outcome, PrintRecord, check_key
+from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.progress import file_progress
+from keycluster.client import errors
+from keycluster.client.trail_search import EVENTS_PER_CALL, SearchResult, search_trail
+from keycluster.cluster.wire.trail import LookupEventsRequest, TrailEvent
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+
+EVENTS_WAITING_MAX: Final = 10_000
+"""A search of all accounts holds a page of each, and all those together have about this many events."""
+
+Take = Callable[[TrailEvent], object]
+
+
+def search_region(
+    options: argparse.Namespace, request: LookupEventsRequest, limit: int | None, print_record: PrintRecord | None
+) -> Outcome:
+    """Like `search_files`. A node returns the newest events first, so --oldest-first has to fetch them all."""
+    if request.key:
+        check_key(request.key)
+    kept = None if limit is None else limit + (print_record is None)  # One more shows that there are more.
+    count = math.inf if kept is None or options.oldest_first else kept
+    events, failed = deque[TrailEvent](maxlen=kept), list[str]()
+    prints = print_record is not None and not request.group_by_caller
+
+    def take(event: TrailEvent) -> None:
+        if print_record is None or options.oldest_first:
+            events.append(event)
+        else:
+            print_record(event.cloud_trail_event.encode())
+
+    async def act(client: "KeyClient") -> SearchResult:
+        if request.in_all_accounts:
+            return await _AllAccounts(client, request, failed).search(take, count, prints=prints)
+        account = await one_in_region(client, options.account) if options.account else Account("", is_own=True)
+        try:
+            return await _search_one(client, account, request, take, count=count, prints=prints)
+        except errors.KmsError as error:
+            check_auditor(error, account)
+            raise
+
+    result = with_client(options, act)
+    result.events = list(islice(reversed(events) if options.oldest_first else events, limit))
+    if print_record is not None:
+        for event in result.events:
+            print_record(event.cloud_trail_event.encode())
+    return Outcome(result, len(events) > len(result.events), {}, result.completeness, bool(failed))
+
+
+async def _search_one(
+    client: "KeyClient", account: Account, request: LookupEventsRequest, take: Take, *, count: float, prints: bool
+) -> SearchResult:
+    end = min(request.end_time or math.inf, datetime.now(UTC).timestamp())
+    hours = None if request.start_time is None else max(1, int(end - request.start_time) // 3_600)
+    with file_progress("hours searched", hours, prints=prints) as show:
+
+        def on_page(result: SearchResult) -> None:
+            for event in result.events:
+                take(event)
+            result.events.clear()
+            if result.last.searched_until is not None:
+                show(max(0, int(end - result.last.searched_until) // 3_600))
+
+        reader = account.reader(client)
+        return await search_trail(lambda _node: reader, request, count=count, on_page=on_page)
+
+
+@dataclass(slots=True)
+class _Searched:
+    """One account's search."""
+
+    account: Account
+    result: SearchResult = field(default_factory=SearchResult)
+    events: deque[TrailEvent] = field(default_factory=deque)
+    """Those that were fetched, and wait for their turn."""
+    bound: float | None = math.inf
+    """No event that is still to be fetched is later. None at the end."""
+
+
+class _AllAccounts:
+    """Merges the accounts' searches. A node searches one page at a time, so this asks for one at a time."""
+
+    def __init__(self, client: "KeyClient", request: LookupEventsRequest, failed: list[str]) -> None:
+        """`failed` receives an omission for each account that couldn't be read."""
+        self._client = client
+        self._request = request
+        self._failed = failed
+        self._failures = Failures()
+
+    async def search(self, take: Take, count: float, *, prints: bool) -> SearchResult:
+        searches = [_Searched(account) for account in await all_in_region(self._client)]
+        share = max(1, EVENTS_WAITING_MAX // max(1, len(searches)))
+        with file_progress("accounts", len(searches), prints=prints) as show:
+            for done, one in enumerate(searches):
+                show(done)
+                while not one.events and one.bound is not None:  # Totals have no events, so they end here.
+                    await self._fetch(one, min(share, count))
+                    if count < math.inf and not self._request.group_by_caller:
+                        break  # The newest events may all be another account's.
+            turns = [(-time, number) for number, one in enumerate(searches) if (time := _next_time(one)) is not None]
+            heapq.heapify(turns)
+            while turns and count > 0:
+                show(len(searches) - len(turns))
+                one = searches[number := heapq.heappop(turns)[1]]
+                if one.events:
+                    take(one.events.popleft())
+                    count -= 1
+                else:
+                    await self._fetch(one, min(max(share, EVENTS_WAITING_MAX // (len(turns) + 1)), count))
+                if (time := _next_time(one)) is not None:
+                    heapq.heappush(turns, (-time, number))
+        return self._merged(searches)
+
+    async def _fetch(self, one: _Searched, count: float) -> None:
+        paging = {"max_results": int(min(EVENTS_PER_CALL, count)), "next_token": one.result.last.next_token}
+        failure = None
+        try:
+            if not self._failures.are_too_many:
+                page = await one.account.reader(self._client).lookup_events(**asdict(self._request) | paging)
+                one.events += page.events
+                one.result.add(replace(page, events=()))
+                one.bound = page.searched_until if page.next_token else None
+                self._failures.reset()
+                return
+        except (errors.InvalidLookupAttributesException, errors.InvalidTimeRangeException):
+            raise  # The request is wrong for all accounts.
+        except (errors.KmsError, errors.KeyClientError) as error:
+            failure = error
+        one.bound = None
+        self._failed.append(self._failures.add(one.account, failure))
+
+    def _merged(self, searches: list[_Searched]) -> SearchResult:
+        result = SearchResult(end_time=self._request.end_time)
+        result.callers = [group for one in searches for group in one.result.callers]
+        result.unreadable_files = sum(one.result.unreadable_files for one in searches)
+        lasts = [one.result.last for one in searches if one.result.last.accounts]
+        doubts = [text for last in lasts[:1] for text in last.doubts if all(text in other.doubts for other in lasts)]
+        unfinished = next((last.next_token for last in lasts if last.next_token), None)
+        starts, ends = [last.trail_start for last in lasts], [last.complete_until for last in lasts]
+        result.last = replace(
+            next((last for last in lasts if last.own_files_only), result.last),
+            accounts=_distinct(last.accounts for last in lasts),
+            notes=_distinct(last.notes for last in lasts),
+            omissions=_distinct((self._failed, doubts, *(last.omissions for last in lasts))),
+            next_token=unfinished,
+            trail_start=None if None in starts else min(filter(None, starts), default=None),
+            complete_until=None if None in ends else min(filter(None, ends), default=None),
+        )
+        return result
+
+
+def _next_time(one: _Searched) -> float | None:
+    return one.events[0].event_time if one.events else one.bound
+
+
+def _distinct(groups: Iterable[Iterable[str]]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(text for group in groups for text in group))
