@@ -7,13 +7,11 @@ measurement through the API starts the node again, so that it has cached nothing
 import os
 import re
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-import psutil
 import pytest
 import trio
 
@@ -42,6 +40,7 @@ from tests.support.region.company_trail import (
     Records,
     arn,
 )
+from tests.support.region.peak_memory import COMMAND_S_MAX, time_and_memory
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 DAYS = 760
@@ -52,7 +51,7 @@ TENFOLD_FILES = 7
 """A full spool segment has about 29,000 of these records, so ten times the calls take seven times the files."""
 DAY_COPIES = sum(range(0, DAY_HOURS + 1, INTERIM_HOURS)) / DAY_HOURS
 """The size of a day summary and its interim summaries, which grow with the hour, relative to the first."""
-MIB_MAX, OVERHEAD_MAX, COMMAND_S_MAX = 300, 0.15, 900
+MIB_MAX, OVERHEAD_MAX = 300, 0.15
 
 
 @dataclass
@@ -113,28 +112,6 @@ class Questions:
             "GetUsage": (60, self.get_usage),
             "a preview": (20, self.preview),
         }
-
-
-async def time_and_memory(question) -> tuple[float, float]:
-    """Returns the seconds, and the peak MiB of the largest process: the command, the node or its helper."""
-    peak, began = 0, time.monotonic()
-
-    async def watch() -> None:
-        nonlocal peak
-        while True:
-            for child in psutil.Process().children(recursive=True):
-                with suppress(psutil.Error, OSError):
-                    if child.name() != "minio":
-                        status = Path(f"/proc/{child.pid}/status").read_text()
-                        peak = max([peak, *map(int, re.findall(r"VmHWM:\s*(\d+)", status))])
-            await trio.sleep(0.25)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(watch)
-        with trio.fail_after(COMMAND_S_MAX):
-            await question()
-        nursery.cancel_scope.cancel()
-    return time.monotonic() - began, peak / 1_024
 
 
 async def measure(questions: Questions, *only: str) -> dict[str, tuple[float, float]]:

@@ -118,16 +118,34 @@ class Records:
                 **sessions[(rank + is_write) % ROLES],
             )
 
+    def of_each_key(self, arns: Iterable[str], second: int, *, roles=ROLES, owner="") -> Iterator[AuditRecord]:
+        """Yields a write and a read with each key or, with `owner`, their copies for that account."""
+        sessions = [self._session(role, second) for role in range(roles)]
+        for rank, key in enumerate(arns):
+            for is_write in (True, False):
+                record = self._record(
+                    second,
+                    "GenerateDataKey" if is_write else "Decrypt",
+                    parameters=(key, "AES_256", None, None) if is_write else (None, None, None),
+                    resource=key,
+                    **sessions[(rank + is_write) % roles],
+                )
+                yield replace(record, account=owner, access_key_id="", shared_by=ACCOUNT) if owner else record
+
     def of_midnight(self, day: int) -> Iterator[AuditRecord]:
         """Yields the day's inventory, and a change of another alias."""
-        second, parts = day * DAY_S + 1, list(batched((self.idle_key, *self.keys), KEYS_PER_PART))
+        yield from self.inventory(ACCOUNT, (self.idle_key, *self.keys), day)
+        yield self.alias_change(day * DAY_S + 1, f"alias/other-{day}", self._random.choice(self.keys))
+
+    def inventory(self, account: str, all_keys: Iterable[str], day: int) -> Iterator[AuditRecord]:
+        second, parts = day * DAY_S + 1, list(batched(all_keys, KEYS_PER_PART))
         for part, keys in enumerate(parts, 1):
             listed = [{"keyId": key, "created": 10**9, "rotated": [], "pendingDeletion": False} for key in keys]
             details = {"takenAt": precise_time(second * SECOND), "part": part, "keys": listed}
             details |= {"parts": part} if part == len(parts) else {}
             shown = {"eventSource": OPERATORS, "readOnly": True, "serviceEventDetails": details}
-            yield self._record(second, INVENTORY, shown={REPLICATED: shown}, is_applied=True, is_region=True)
-        yield self.alias_change(second, f"alias/other-{day}", self._random.choice(self.keys))
+            record = self._record(second, INVENTORY, shown={REPLICATED: shown}, is_applied=True, is_region=True)
+            yield replace(record, account=account)
 
     def alias_change(self, second: int, alias: str, key: str) -> AuditRecord:
         return self._write(second, "CreateAlias", parameters=(alias, key), resource=arn(key))
