@@ -114,8 +114,9 @@ async def test_the_reference_company(tmp_path: Path, monkeypatch: pytest.MonkeyP
                     await trio.sleep(0.1)
             for month in usage.months[-DAYS // 31 : -1]:
                 hours = Month.parse(month.month).hours
-                assert month.calls == hours // 24 * 2 * KEYS * REFERENCE_CALLS
-                assert (month.key_hours, month.is_incomplete) == (hours * KEYS, False)
+                # Each day also creates an alias. The aliased key's real record dates its creation today.
+                assert month.calls == hours // 24 * (2 * KEYS * REFERENCE_CALLS + 1)
+                assert (month.key_hours, month.is_incomplete) == (hours * (KEYS - 1), False)
 
         questions = {
             "a key's callers, API": (15, partial(callers, key)),
