@@ -29,7 +29,7 @@ from keycluster.client.environment import REAL, ClientEnvironment
 from keycluster.client.failover import Failover
 from keycluster.client.nodes import NodeStatistics
 from keycluster.client.operations import Operations
-from keycluster.client.region import Region
+from keycluster.client.region import AtNode, Region
 from keycluster.client.renewal import RenewingRegion
 from keycluster.client.sts import StsOperations
 from keycluster.cluster.types import NodeId
@@ -49,10 +49,10 @@ IN_FLIGHT_MAX = 1024  # Requests on one connection; a node may allow fewer. Furt
 class RegionOperations(Operations):
     """All operations, sent to the preferred node or to one fixed node."""
 
-    def __init__(self, region: Region, *, timeout: float, only_at: NodeId | None = None) -> None:
+    def __init__(self, region: Region, *, timeout: float, at: AtNode | None = None) -> None:
         self._region = region
         self._timeout = _finite(timeout)
-        self._only_at = only_at
+        self._only_at = at
         self._failover: Failover | None = None
         self.sts = StsOperations(self)
         """STS operations: the caller's identity and temporary credentials."""
@@ -64,13 +64,17 @@ class RegionOperations(Operations):
 
         return IamOperations(self)
 
-    def at(self, node: str) -> "RegionOperations":
-        """Returns the same operations, sent only to this node and without failover.
+    def at(self, node: str, *, fails_over: bool = False) -> "RegionOperations":
+        """Returns the same operations, sent only to this node. With `fails_over`, others replace it if it fails.
 
-        The result is valid while the client is open. Raises ValueError if the region has no such node.
+        The result is valid while the client is open. Raises ValueError if the only node isn't one of the region's.
         """
-        self._region.check_name(NodeId(node))
-        return RegionOperations(self._region, timeout=self._timeout, only_at=NodeId(node))
+        if not fails_over:
+            self._region.check_name(NodeId(node))
+        return self._through(AtNode(NodeId(node), fails_over))
+
+    def _through(self, at: AtNode) -> "RegionOperations":
+        return RegionOperations(self._region, timeout=self._timeout, at=at)
 
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         seconds = self._timeout if timeout is None else _finite(timeout)
@@ -78,22 +82,21 @@ class RegionOperations(Operations):
             return call_with_alias(self, operation, request, seconds)
         if self._failover is not None:
             return self._failover.call(operation, request, seconds)
-        return self._region.call(operation, request, timeout=seconds, only_at=self._only_at)
+        return self._region.call(operation, request, timeout=seconds, at=self._only_at)
 
     def _claim(self) -> bytes:
         return self._region.claim()
 
 
 class _AccountReads(RegionOperations):
-    def __init__(self, region: Region, *, timeout: float, account: str, only_at: NodeId | None = None) -> None:
+    def __init__(self, region: Region, *, timeout: float, account: str, at: AtNode | None = None) -> None:
         if not (len(account) == ACCOUNT_DIGITS and account.isascii() and account.isdigit()):
             raise ValueError(f"an account's id has {ACCOUNT_DIGITS} digits: {account!r}")
-        super().__init__(region, timeout=timeout, only_at=only_at)
+        super().__init__(region, timeout=timeout, at=at)
         self._account = account
 
-    def at(self, node: str) -> RegionOperations:
-        self._region.check_name(NodeId(node))
-        return _AccountReads(self._region, timeout=self._timeout, account=self._account, only_at=NodeId(node))
+    def _through(self, at: AtNode) -> RegionOperations:
+        return _AccountReads(self._region, timeout=self._timeout, account=self._account, at=at)
 
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         if "/" not in operation.name:  # After an alias's lookup, the call comes here again.

@@ -1401,6 +1401,8 @@ class Operations(Calls):
         key: str | None = None,
         principal: str | None = None,
         own_calls_only: bool | None = None,
+        total_of: str | None = None,
+        started_by: str | None = None,
         resource: str | None = None,
         operation: str | None = None,
         result: str | None = None,
@@ -1425,6 +1427,8 @@ class Operations(Calls):
             key=key,
             principal=principal,
             own_calls_only=own_calls_only,
+            total_of=total_of,
+            started_by=started_by,
             resource=resource,
             operation=operation,
             result=result,
@@ -1452,12 +1456,19 @@ class Operations(Calls):
         marker: str | None = None,
         no_summaries: bool | None = None,
         only_month: bool | None = None,
+        is_cached: bool | None = None,
         by_owner: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
         """Reports the account's monthly usage, costs and `omissions` (paginated). Poll while `status.is_running`."""
         request = trail.GetUsageRequest(
-            month=month, limit=limit, marker=marker, no_summaries=no_summaries, only_month=only_month, by_owner=by_owner
+            month=month,
+            limit=limit,
+            marker=marker,
+            no_summaries=no_summaries,
+            only_month=only_month,
+            is_cached=is_cached,
+            by_owner=by_owner,
         )
         return await self._call(_GET_USAGE, request, timeout)
 

@@ -47,3 +47,9 @@ def account_of(text: str) -> str:
 def resource_of(text: str) -> str:
     """Shortens an ARN to its resource, such as `user/alice`. Returns any other text unchanged."""
     return arn.resource if (arn := Arn.parse(text)) else text
+
+
+def any_session(principal: str) -> str:
+    """Replaces the session's name in a role session's ARN by `*`. Returns any other principal unchanged."""
+    is_session = principal.startswith("arn:") and resource_of(principal).startswith("assumed-role/")
+    return f"{principal.rpartition('/')[0]}/*" if is_session else principal

@@ -38,6 +38,11 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     `web-identity/SUBJECT`. A caller includes the sessions that descend from it, and a user its other names."""
     own_calls_only: bool | None = None
     """Leaves out those sessions and names."""
+    total_of: FilterText | None = None
+    """The principal of one total by role, such as a user's ARN or one that ends in `assumed-role/ROLE/*`. Only the
+    calls in that total match. A node of release 0.6.0 ignores it."""
+    started_by: FilterText | None = None
+    """With `total_of`: the first of that total's `session_origin`, if it has any."""
     resource: FilterText | None = None
     """An IAM resource: `user/NAME`, `group/NAME`, `role/NAME`, `policy/NAME`, `oidc-provider/HOST`, the ARN of one of
     these, or an access key id."""
@@ -197,6 +202,8 @@ class GetUsageRequest(Shape, frozen=True, kw_only=True):
     """Counts the trail's files instead of their summaries, which aren't signed."""
     only_month: bool | None = None
     """Counts only `month`, which is up to twelve times as fast."""
+    is_cached: bool | None = None
+    """Returns the node's last report, and starts no new count."""
     by_owner: bool | None = None
     """Counts a successful call with a key for the key's account, instead of the caller's. Check `is_by_owner`."""
 

@@ -10,7 +10,6 @@ from keycluster.client import errors
 from keycluster.client.operations import Operations
 from keycluster.client.trail_search import SearchResult, search_trail
 from keycluster.cluster.wire.trail import TIME_MAX, LookupAttribute, LookupEventsRequest, TrailEvent
-from keycluster.console.forms import BadInput
 from keycluster.console.page import Page
 
 PLACE: Final = "PLACE"
@@ -20,12 +19,9 @@ POLL_S: Final = 1.0
 
 
 def node_of(page: Page, node: str = "") -> Operations:
-    """Returns the client for a node, by default the one in the query. Caches and reports are per node."""
+    """Returns a client that prefers a node, by default the one in the query: caches and reports are per node."""
     node = node or page.query.text("node")
-    try:
-        return page.client.at(node) if node else page.client
-    except ValueError:
-        raise BadInput("The region has no such node.") from None
+    return page.client.at(node, fails_over=True) if node else page.client
 
 
 async def pace(page: Page, *, is_pending: bool) -> None:

@@ -57,7 +57,8 @@ async def explain_record(page: Page) -> Response:
 
 def _changes_url(event: TrailEvent, target: str, statement: Statement) -> str:
     """Returns the search for later changes to the policy."""
-    since = {"from": timestamp(event.event_time, "%Y-%m-%dT%H:%M"), "result": "success"}
+    # Records have whole seconds, and a busy caller is denied in the same second as the change that caused it.
+    since = {"from": timestamp(event.event_time + 1, "%Y-%m-%dT%H:%M:%S"), "result": "success"}
     if statement.policy_type == "key policy":
         return url("/audit", key=target, operation="PutKeyPolicy", **since)
     if statement.policy_type == "trust policy":

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.wire.trail import CallerEvents
 from keycluster.node.audit_tools.reading.events import Event, Identity
-from keycluster.node.audit_tools.reading.requests import describe, origin_names
+from keycluster.node.audit_tools.reading.requests import describe
 
 
 @dataclass(slots=True)
@@ -66,7 +66,7 @@ def _add(groups: dict[str, CallerGroup], event: Event, first: int, last: int, te
     who = event.user_identity
     keys = " ".join(one.arn for one in event.resources or ()) if event.event_name == "ReEncrypt" else ""
     name = f"{who.account_id} {who.principal_id} {who.arn} {event.event_source} {event.event_name} {keys}"
-    name = " ".join((name, *origin_names(event)[:1]))  # Different callers can give their sessions the same name.
+    name = " ".join((name, *event.origin_names[:1]))  # Different callers can give their sessions the same name.
     one = CallerGroup(event.calls, event.calls if event.error_code else 0, first, last, event, text)
     if (group := groups.setdefault(name, one)) is not one:
         group.merge(one)

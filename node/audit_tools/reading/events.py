@@ -14,7 +14,7 @@ from msgspec import Meta, Raw, Struct
 
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import CUSTODY_EVENTS, OPERATIONS
-from keycluster.cluster.wire.arn import resource_of
+from keycluster.cluster.wire.arn import any_session, resource_of
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.node.audit.cloudtrail import event_at
 from keycluster.node.audit_tools.reading.catalogue import (
@@ -239,6 +239,23 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
         is_dry_run = self.request_parameters is not None and self.request_parameters.dry_run
         had_no_effect = self.error_code or self.chain.repeat_of or is_dry_run
         return self.operation in CUSTODY_EVENTS and not (had_no_effect or self.is_copy)
+
+    @property
+    def principal(self) -> str:
+        who = self.user_identity
+        return who.arn or who.name or (who.account_id if self.is_copy else "")
+
+    @property
+    def origin_names(self) -> tuple[str, ...]:
+        """The callers that the event's session descends from, in forms that the caller filter accepts."""
+        callers = (who for who in self.chain.session_origin if who.type != "AssumedRole")  # Its role is listed too.
+        names = dict.fromkeys(who.arn or who.name or who.account_id for who in callers)
+        return tuple(name for name in names if name and name != self.user_identity.arn)
+
+    @property
+    def total(self) -> tuple[str, ...]:
+        """Names the total by role that counts this record: its principal, and the caller that started its session."""
+        return any_session(self.principal), *self.origin_names[:1]
 
     @property
     def is_untraced(self) -> bool:

@@ -82,6 +82,8 @@ class Query:
     """Match only custody changes."""
     own_calls_only: bool = False
     """Don't match `caller` against the origins of sessions."""
+    total: tuple[str, ...] = ()
+    """Match only the records with this `Event.total`."""
     untraced: bool = False
     """Match only sessions' records that lack a complete origin."""
 
@@ -176,6 +178,7 @@ class QueryFilter:
             and not (question.succeeded and event.error_code)
             and not (question.hides_console_reads and event.is_console_read)
             and (self._caller is None or self._is_by(self._caller, event))
+            and (not question.total or event.total == question.total)
             and (not question.untraced or event.is_untraced)
             and (not self._key or self._names_key(event) or self._names_key_of_alias(event))
             and (self._resource is None or self._names_resource(self._resource, event))

@@ -36,6 +36,7 @@ def query_of(request: LookupEventsRequest) -> Query:
         key=request.key or "",
         caller=request.principal or "",
         own_calls_only=bool(request.own_calls_only),
+        total=tuple(filter(None, (request.total_of, request.started_by))),
         resource=request.resource or "",
         operation=request.operation or "",
         refused=result == ERROR,
@@ -46,6 +47,8 @@ def query_of(request: LookupEventsRequest) -> Query:
         hides_console_reads=bool(request.hide_console_reads),
         attributes=tuple((one.attribute_key, one.attribute_value) for one in request.lookup_attributes or ()),
     )
+    if request.started_by and not request.total_of:
+        raise NeverMatches("the caller that started a total's sessions needs that total's principal too")
     for text, parse in (
         (query.caller, caller_named),
         (query.resource, resource_named),
@@ -90,21 +93,14 @@ def describe(event: Event, second: int, text: bytes) -> TrailEvent:
             if len(name) <= NAME_CHARS_MAX
         ),
         cloud_trail_event=text.decode(errors="replace"),
-        principal=who.arn or who.name or (who.account_id if event.is_copy else None),
+        principal=event.principal or None,
         operation=event.operation,
         key=event.key or None,
         error_code=event.error_code or None,
         source_address=event.source_address or None,
         alias=_named_alias(event),
-        session_origin=origin_names(event),
+        session_origin=event.origin_names,
     )
-
-
-def origin_names(event: Event) -> tuple[str, ...]:
-    """Returns the callers that the event's session descends from, in forms that the caller filter accepts."""
-    callers = (who for who in event.chain.session_origin if who.type != "AssumedRole")  # Its role is listed too.
-    names = dict.fromkeys(who.arn or who.name or who.account_id for who in callers)
-    return tuple(name for name in names if name and name != event.user_identity.arn)
 
 
 def _named_alias(event: Event) -> str | None:

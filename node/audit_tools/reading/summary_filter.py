@@ -60,6 +60,7 @@ class SummaryFilter:
                 caller_ids=query.caller_ids,
                 own_calls_only=query.own_calls_only,
                 untraced=query.untraced,
+                total=query.total,
             )
         )
         self._target = QueryFilter(Query(key=query.key, keys=query.keys, attributes=attributes))
@@ -82,7 +83,7 @@ class SummaryFilter:
             named = targets_with(self.key_endings, reads.targets)
             rows = [row for row, target in enumerate(reads.target) if target in named]
         rows = _passing(summary, rows, reads.kind, self._kind.matches_at_any_time)
-        if self.query.caller or self.query.untraced:
+        if self.query.caller or self.query.untraced or self.query.total:
             rows = _passing(summary, rows, reads.caller, self._may_be_by_caller)
         for row in rows:
             is_in_period = self._kind.first <= reads.last[row] and reads.first[row] <= self._kind.last

@@ -35,7 +35,7 @@ def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsag
         call.caller.account,
         now,
         (month, f"{month}/{part}"),
-        may_refresh=request.marker is None,
+        may_refresh=request.marker is None and not request.is_cached,
         no_summaries=bool(request.no_summaries),
         completeness=completeness(call.node.view, call.node.region_record, call.node.now()),
         only_month=month if request.only_month else "",
