@@ -121,7 +121,10 @@ def test_commands_of_the_runbook_are_understood() -> None:
     """Every whole `keycluster …` in it and in the pages beside it parses, with its options."""
     pages = "\n".join(
         (ROOT / f"docs/operate/{name}.md").read_text()
-        for name in ("runbook", "install", "backups", "restore", "take-back", "failback", "seals", "sites", "upgrade")
+        for name in (
+            *("runbook", "install", "backups", "archive", "recovery-key", "restore", "take-back", "failback"),
+            *("seals", "sites", "upgrade"),
+        )
     )
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
     commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#|&\n]+)", scripts, re.MULTILINE)
@@ -135,7 +138,7 @@ def test_commands_of_the_runbook_are_understood() -> None:
 
 NOT_ON_THE_SITE = {
     "failback": {"After a restore", "After a power cut"},  # They need two regions: runbook/test_failback.py.
-    "install": {"Packages", "Without the package", "In a container"},  # Builds: cli/test_packaging.py, integrations/.
+    "packages": {"Build the package", "Without the package", "In a container"},  # Builds: cli/test_packaging.py, integrations/.
     "seals": {"TPM", "systemd-creds", "PKCS #11 token", "Another region"},  # integrations/test_seals.py.
     "sites": {  # runbook/test_standby.py.
         *("Check the standby", "Switch over", "Switch back"),

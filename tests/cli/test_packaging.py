@@ -139,7 +139,7 @@ def test_a_checkout_without_links_refuses_to_build(tmp_path: Path) -> None:
 @pytest.mark.nightly
 @pytest.mark.timeout(1_200)
 def test_collected_packages_install_without_a_network(built: Path, tmp_path: Path) -> None:
-    """Follows operate/install.md: `make wheels` runs with internet access, and installing needs only its directory. pip
+    """Follows operate/packages.md: `make wheels` runs with internet access, and installing needs only its directory. pip
     chooses the compiled wheel, and the pure one can replace it."""
     wheels, installed = built / "wheels", tmp_path / "venv"
     subprocess.run(["make", "wheels", f"BIN={Path(sys.executable).parent}", "INSTALLED="], cwd=built, check=True)

@@ -100,8 +100,9 @@ def test_backups(site: Site) -> None:
     desk, machine = site.desk, site.add("h")
     desk.run("for name in a b; do age-keygen -o $name.key; age-keygen -y $name.key > $name.pub; done")
     desk.run("gpg --batch --passphrase '' --quick-generate-key c future-default; gpg --armor --export > c.asc")
-    with section("backups", "The recovery key") as step:
+    with section("recovery-key", "Create or replace it") as step:
         step(desk, WRITTEN_DOWN)
+    with section("recovery-key", "Encrypt the shares to their custodians") as step:
         assert "share 1 of 3" in step(desk)
     shares = typed_shares(desk.run("gpgconf --kill all; keycluster recovery-key create --replace", typed=WRITTEN_DOWN))
     with section("backups", "Back up every night") as step:
@@ -136,7 +137,7 @@ def test_backups(site: Site) -> None:
 def test_archive(site: Site) -> None:
     """A node restarts during an outage of the store, and a restore to an earlier point takes a later key back."""
     desk, key = site.desk, site.desk.run("keycluster key create").strip()
-    with section("backups", "Check the archive") as step:
+    with section("archive", "Check the archive") as step:
         assert "restorable from" in step(desk, ARCHIVE="s3://kms")
     assert "rehearsed" in desk.run(
         "keycluster backup verify s3://kms --env-file bucket.env --decrypt", typed=site.shares
@@ -149,7 +150,7 @@ def test_archive(site: Site) -> None:
     wait_for(lambda: "can't archive to s3://kms/archive" in desk.run("keycluster status"))
     site.check_application()
     assert current_material(site, key) == material
-    with section("backups", "If the store is unreachable") as step:
+    with section("archive", "If the store is unreachable") as step:
         step(desk)
     wait_for(lambda: current_material(site, key) != material)
     site["s3"].run("systemctl start minio")
@@ -222,7 +223,7 @@ def test_upgrade(site: Site, packages, tmp_path) -> None:
     """With the package, and with wheels. tests/region/test_upgrade.py covers different releases, under load."""
     desk, packaged, other = site.desk, site["a"], site.add("d", is_empty=True)
     shutil.copytree(packages[0], other.file("wheels"))
-    with section("install", "Without the package") as step:
+    with section("packages", "Without the package") as step:
         step(other)
         step(other)
     site.join(other, "room-d")
