@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
+from keycluster.cluster.authorisation.action_names import is_mistyped, suggestion
 from keycluster.cluster.policies import Document
 from keycluster.cluster.policies.document import BYTES_MAX, PolicyKind
 from keycluster.cluster.policies.key_warnings import key_warnings
@@ -17,6 +18,8 @@ from keycluster.cluster.wire.access import CheckSessionClaimsResponse, PolicyPro
 from keycluster.cluster.wire.errors import KmsError
 
 WARNINGS_MAX: Final = 20
+_ACTIONS_CHECKED_MAX: Final = 200
+"""Each distinct action costs a compiled pattern. KMS has about 60 actions."""
 _SCANNED_MAX: Final = BYTES_MAX[PolicyKind.KEY]
 _TOKEN: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[][{},]|[^][{},:"\s]++', re.DOTALL)
 _PLACE: Final = re.compile(r"(?:Statement (\d{1,9})|The policy(?=, element))(?:, element '([^']*)')?")
@@ -70,12 +73,25 @@ def located(text: str, error: KmsError) -> PolicyProblem:
 
 
 def warnings_of(text: str, document: Document, claims: CheckSessionClaimsResponse) -> tuple[PolicyProblem, ...]:
-    """Returns a warning for each condition key that no request has, up to `WARNINGS_MAX`."""
+    """Returns a warning for each action and each condition key that no request has, up to `WARNINGS_MAX` of each."""
     warnings = list(islice(key_warnings(document, claims), WARNINGS_MAX))
     tokens = list(_tokens(text)) if warnings else []
-    return tuple(
+    return mistyped_actions(text) + tuple(
         _at(text, _offset(tokens, number, "Condition", key), message[0].upper() + message[1:])
         for number, key, message in warnings
+    )
+
+
+def mistyped_actions(text: str) -> tuple[PolicyProblem, ...]:
+    """Returns a warning for each action of a valid policy that doesn't exist, up to `WARNINGS_MAX`."""
+    offsets: dict[str, int] = {}
+    for token in _tokens(text):
+        if not token.is_name and {"Action", "NotAction"} & set(token.path[:3]):
+            offsets.setdefault(token.text[:100], token.offset)
+    mistyped = filter(is_mistyped, islice(offsets, _ACTIONS_CHECKED_MAX))
+    return tuple(
+        _at(text, offsets[action], f"There is no action {action}{suggestion(action)}, so it matches nothing")
+        for action in islice(mistyped, WARNINGS_MAX)
     )
 
 

@@ -16,6 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster import features
+from keycluster.cluster.authorisation.action_names import ACTIONS, suggestion
 from keycluster.cluster.authorisation.assuming import TAG_SESSION, decide_on_role, trust_policy_of, values_of_assuming
 from keycluster.cluster.authorisation.authorise import judge_on, judge_on_key
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
@@ -278,6 +279,8 @@ class SimulatedRequest:
         if action == PASS_ROLE:
             return self._on(self._resource())
         operation = _ACTIONS.get(action)
+        if action not in ACTIONS:
+            raise ValidationException(f"{action} can't be simulated: the region has no such action{suggestion(action)}")
         if operation is None or action == "kms:RetireGrant":
             raise ValidationException(f"{action} can't be simulated: it isn't decided by policies alone")
         if operation.service is Service.KEYCLUSTER and operation.key_states is not None and resource not in (None, "*"):

@@ -125,12 +125,14 @@ class Dispatcher:
             handler, audited = _no_such_page, ""
         page = Page(request, session, self._settings, (), audited=audited)
         page.navigation = [section for section in self._navigation if section.is_for(page.caller)]
-        if not route.is_for(page.caller):
-            who = "An auditor" if audited else f"An access key with the scope {session.caller.scope}"
-            return _error_page(page, failure_of(AccessDeniedException(f"{who} can't use this page.")))
         failure = TOO_SLOW
         try:
             with trio.move_on_after(REQUEST_S_MAX):
+                if not route.scopes and not audited:  # The page is about the caller's own account.
+                    await session.learn_account()
+                if not route.is_for(page.caller):
+                    who = "An auditor" if audited else f"An access key with the scope {session.caller.scope}"
+                    return _error_page(page, failure_of(AccessDeniedException(f"{who} can't use this page.")))
                 return await _run(handler, page)
         except SESSION_ENDED:
             await self._sessions.close_in(token, session.region.name)

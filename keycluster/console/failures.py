@@ -7,6 +7,7 @@ from typing import Any, Final, Generic, TypeVar
 import trio
 
 from keycluster.client import errors
+from keycluster.console.constraint_words import in_words
 from keycluster.console.forms import BadInput
 
 T = TypeVar("T")
@@ -45,7 +46,7 @@ def failure_of(error: Exception) -> Failure:  # noqa: PLR0911  # One for each ki
         return Failure(400, "Check your input", str(error))
     if not isinstance(error, errors.KmsError):
         return Failure(503, "The region doesn't respond", str(error))
-    message = error.message or DEFAULT_MESSAGES.get(error.code, "The region gave no reason.")
+    message = in_words(error.message) or DEFAULT_MESSAGES.get(error.code, "The region gave no reason.")
     if isinstance(error, errors.AccessDeniedException):
         return Failure(403, "Access denied", message, error.code)
     if isinstance(error, errors.ApprovalRequiredException):

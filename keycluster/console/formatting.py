@@ -13,11 +13,14 @@ from keycluster.reports.command_lines import cli as cli  # noqa: PLC0414
 
 UNITS: Final = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
 MISSING: Final = "\N{EN DASH}"
+DOT_SEGMENTS: Final = {".": "~.", "..": "~.."}
+"""These are valid IAM names, but browsers remove them from a path, even if they are percent-encoded."""
 
 
 def url(path: str, /, *segments: object, **query: object) -> str:
     """Builds a link: `url("/keys", key_id, "grants", marker=marker)`. Empty query values are left out."""
-    joined = "/".join([path.rstrip("/"), *(quote(str(segment), safe="") for segment in segments)]) or "/"
+    quoted = (quote(DOT_SEGMENTS.get(segment, segment), safe="") for segment in map(str, segments))
+    joined = "/".join([path.rstrip("/"), *quoted]) or "/"
     encoded = urlencode({name: value for name, value in query.items() if value not in (None, "")}, doseq=True)
     return f"{joined}?{encoded}" if encoded else joined
 
@@ -46,7 +49,7 @@ def ago(moment: float | None) -> str:
     if abs(elapsed) < 5:
         return "just now"
     # Without the margin, a deadline set a moment ago for 7 days would read "in 6 days".
-    return f"{duration(elapsed)} ago" if elapsed > 0 else f"in {duration(-elapsed * 1.001)}"
+    return f"{duration(elapsed)} ago" if elapsed > 0 else f"in {duration(min(-elapsed * 1.001, -elapsed + 600))}"
 
 
 def number(value: float | None) -> str:

@@ -9,6 +9,7 @@ from keycluster.client import errors
 from keycluster.cluster.wire.arn import Arn, resource_of
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
+from keycluster.console.names import key_name
 from keycluster.console.page import Page
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import Impact
@@ -75,19 +76,6 @@ def kind_of(page: Page) -> str:
     return KINDS[page.path["kind"]]
 
 
-def partition_of(page: Page) -> str:
-    """An operator's key with a limited scope has no ARN. It may not call IAM either."""
-    return Arn.of(page.caller.arn).partition if page.caller.account else "aws"
-
-
-def iam_arn(page: Page, name: str, default_kind: str) -> str:
-    """Expands `alice` or `user/alice` to an ARN in the user's account. An ARN is returned unchanged."""
-    if name.startswith("arn:"):
-        return name
-    resource = name if "/" in name or name == "root" else f"{default_kind}/{name}"
-    return f"arn:{partition_of(page)}:iam::{page.caller.account}:{resource}"
-
-
 def outside_risks(page: Page, principal: str) -> tuple[str, ...]:
     """Returns a warning if a principal's ARN is not in the user's account."""
     is_own = (arn := Arn.parse(principal)) and arn.account == page.caller.account
@@ -143,7 +131,7 @@ async def policy_of_form(page: Page) -> FormPolicy:
     actions = list(dict.fromkeys(page.form.all("action")))
     if not 0 < len(actions) <= ACTIONS_MAX:
         raise BadInput(f"Choose at least one action, and at most {ACTIONS_MAX}.")
-    key = arn = page.form.required("key", "The key")
+    key = arn = key_name(page.form.required("key", "The key"))
     if key != "*" and ":key/" not in key:  # A policy matches only a key's ARN.
         arn = (await page.client.describe_key(key_id=key)).key_metadata.arn or key
     options: dict[str, object] = {"allow": ",".join(actions), "on": key}

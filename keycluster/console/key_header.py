@@ -4,7 +4,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keycluster.client import errors
-from keycluster.cluster.wire.operations import KeyMetadata
+from keycluster.cluster.schema.keys.records import KeyState
+from keycluster.cluster.schema.keys.states import check_key_state
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.wire.operations import KeyMetadata, RotationsListEntry
 from keycluster.console.failures import Failure, attempt_all
 from keycluster.console.page import Page
 from keycluster.console.permissions import Permissions, permissions
@@ -55,7 +58,22 @@ async def load_key_header(page: Page) -> KeyHeader:
     )
 
 
-async def key_facts(page: Page) -> list[tuple[str, str]]:
-    """Returns the aliases of the key in the page's path, by which the user recognises it in a review."""
-    listed = await if_allowed(page.client.list_aliases(key_id=page.path["key_id"], limit=ALIASES_MAX))
+async def key_facts(page: Page, operation: str, *, key: str = "") -> list[tuple[str, str]]:
+    """Returns the aliases by which the user recognises a key in a review. By default it is the key in the page's path.
+
+    Raises the region's error if the key's state doesn't allow the operation, so that no review promises it.
+    """
+    key = key or page.path["key_id"]
+    if described := await if_allowed(page.client.describe_key(key_id=key)):
+        metadata = described.key_metadata
+        if metadata.key_state in set(KeyState):
+            check_key_state(OPERATIONS[operation], KeyState(metadata.key_state), metadata.arn or key)
+    listed = await if_allowed(page.client.list_aliases(key_id=key, limit=ALIASES_MAX))
     return [("Aliases", ", ".join(each.alias_name for each in listed.aliases))] if listed and listed.aliases else []
+
+
+async def all_material(page: Page) -> list[RotationsListEntry]:
+    """Lists the key material of the symmetric key in the page's path."""
+    client, key = page.client, page.path["key_id"]
+    pages = client.paginate(client.list_key_rotations, key_id=key, include_key_material="ALL_KEY_MATERIAL")
+    return [each async for listed in pages for each in listed.rotations]

@@ -21,7 +21,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from keycluster.client.key_client import RegionOperations
 from keycluster.console.failures import Failure
-from keycluster.console.formatting import url
+from keycluster.console.formatting import DOT_SEGMENTS, url
 from keycluster.console.forms import Fields
 from keycluster.console.regions import html_in, path_in, without_region
 from keycluster.console.sessions import Caller, Notice, Session
@@ -117,7 +117,8 @@ class Page:
     @property
     def path(self) -> Mapping[str, str]:
         """The parameters in the route's path."""
-        return self.request.path_params
+        dots = {segment: name for name, segment in DOT_SEGMENTS.items()}
+        return {name: dots.get(value, value) for name, value in self.request.path_params.items()}
 
     @property
     def location(self) -> str:

@@ -7,6 +7,7 @@ import hashlib
 import math
 import secrets
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -83,6 +84,15 @@ class Session:
     @property
     def expires_unix(self) -> float:
         return time.time() + self.expires - system.machine_seconds()
+
+    async def learn_account(self) -> None:
+        """Completes a login that was made while no node served. Raises the client's errors while that lasts."""
+        if not self.caller.account and not self.caller.scope:
+            with suppress(errors.AccessDeniedException):  # The key has a limited scope.
+                await self.client.sts.get_caller_identity()
+            self.caller, _ = await _identify(self.client, self.credentials)
+            if not self.caller.account and not self.caller.scope:
+                raise errors.KMSInternalException("The region hasn't told this access key's account yet. Try again.")
 
 
 def digest(token: str) -> bytes:

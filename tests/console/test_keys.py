@@ -64,9 +64,9 @@ def test_a_keys_life(site, account, browser):
     assert state() == "Enabled"
     view = checked(confirmation.submit("Disable key"))
     assert state() == "Disabled"
-    confirmation = checked(checked(view.follow("Enable").confirm()).follow("Schedule deletion"))
-    assert confirmation.submit("Schedule deletion", days="1").status == 400
-    view = checked(confirmation.submit("Schedule deletion", days="7"))
+    form = checked(checked(view.follow("Enable").confirm()).follow("Schedule deletion"))
+    assert form.submit("Review", days="1").status == 400
+    view = checked(checked(form.submit("Review", days="7")).confirm())
     assert "will be deleted in 7 days" in view.text
     checked(view.submit("Cancel deletion"))
     assert state() == "Disabled"

@@ -57,6 +57,12 @@ def test_a_replica_gets_the_primarys_policy_tags_and_description(pair, browser):
     assert f"related keys in {EU} have the same material" in view.follow("Disable").warnings[0]
 
 
+def test_a_primarys_deletion_says_that_it_waits_for_its_replicas(pair, browser):
+    review = browser.get(f"/keys/{pair.replicated_key()}/schedule-deletion").submit("Review", days="7")
+    assert f"7 days after the last of its replicas ({EU}) is deleted" in review.text
+    assert "Its waiting period of 7 days begins once the last replica is deleted" in review.confirm().text
+
+
 def test_a_deny_that_would_lapse_at_the_replica_is_not_copied(pair, browser):
     regional = deny("kms:Decrypt", "*") | {"Resource": f"arn:aws:kms:{US}:*:key/*"}
     text = policy(allow("kms:*", pair.site.operator.id), regional)

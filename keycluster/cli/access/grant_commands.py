@@ -51,6 +51,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     create.add_argument("--exact-context", action="store_true", help="allow no other pairs in the encryption context")
     listed = region_command(grants, "list", "list a key's grants, or those that came from an access key", _list)
     listed.add_argument("key", metavar="KEY", nargs="?", help=KEY_HELP)
+    listed.add_argument(
+        "--search", metavar="TEXT", help="only grants with each word of TEXT in their grantee, name, context or id"
+    )
     listed.add_argument("--made-by", metavar="ACCESS_KEY_ID", help=f"instead of a key's, list {MADE_BY}")
     revoke = region_command(
         grants, "revoke", "revoke a grant, with immediate effect on all nodes", _revoke, destructive=True
@@ -115,18 +118,29 @@ def _made_by(options: argparse.Namespace, output: Output, *, revokes: bool) -> i
 def _list(options: argparse.Namespace, output: Output) -> int | None:
     check_target(options)
     if options.made_by is not None:
+        if options.search is not None:
+            raise CommandFailed("--search needs KEY", status=2)
         return _made_by(options, output, revokes=False)
+    from keycluster.reports.text_search import grant_text, matcher
+
+    is_match = matcher(options.search or "")
 
     async def act(client: "KeyClient", key: str) -> list[Any]:
         pages = client.paginate(client.list_grants, key_id=key, limit=GRANTS_PER_PAGE)
-        return [grant async for page in pages for grant in page.grants]
+        return [grant async for page in pages for grant in page.grants if is_match(grant_text(grant))]
 
     grants, _ = with_key(options, act)
     rows = [
-        [grant.grant_id, grant.grantee_principal, ", ".join(grant.operations), _constraint(grant.constraints)]
+        [
+            grant.grant_id,
+            grant.grantee_principal,
+            ", ".join(grant.operations),
+            _constraint(grant.constraints),
+            grant.name or "-",
+        ]
         for grant in grants
     ]
-    output.table(["GRANT", "FOR", "OPERATIONS", "CONTEXT"], rows, value={"Grants": grants})
+    output.table(["GRANT", "FOR", "OPERATIONS", "CONTEXT", "NAME"], rows, value={"Grants": grants})
     return None
 
 

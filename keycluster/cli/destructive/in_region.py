@@ -291,7 +291,7 @@ async def _reset_key_policy(client: KeyClient, options: _Options) -> Impact:
 
 LOOKUPS: Final[dict[str, _Lookup]] = {
     "key disable": _on_key(keys.disable),
-    "key schedule-deletion": _on_key(keys.schedule_deletion),
+    "key schedule-deletion": _on_key(keys.schedule_deletion, "days"),
     "key delete-material": _on_key(keys.delete_material),
     "key disable-rotation": _on_key(keys.disable_rotation),
     "key put-policy": _put_key_policy,

@@ -8,6 +8,7 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from keycluster.cluster.authorisation.policy_problems import located, statement_lines
+from keycluster.cluster.policies import LOCKED_OUT
 from keycluster.cluster.wire.access import (
     ALLOWED,
     CONDITIONAL,
@@ -208,7 +209,7 @@ async def show_policy(page: Page) -> Response:
     current, problem = await attempt(_current_policy(page)), None
     if page.failure is not None:
         text = page.form.raw("policy")
-        if page.failure.code == MalformedPolicyDocumentException.__name__:
+        if page.failure.code == MalformedPolicyDocumentException.__name__ and LOCKED_OUT not in page.failure.message:
             problem = located(text, MalformedPolicyDocumentException(page.failure.message))
     elif current.failure is not None and not current.failure.is_denied:
         return page.render("error.html", failure=current.failure)

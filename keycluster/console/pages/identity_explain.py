@@ -1,5 +1,7 @@
 """Explains why a new request would be allowed or denied, with SimulateAccess."""
 
+from functools import partial
+
 from starlette.responses import Response
 
 from keycluster.cluster.wire.access import ConditionKeyValues, SimulateAccessResponse, Statement
@@ -7,8 +9,9 @@ from keycluster.cluster.wire.arn import resource_of
 from keycluster.console.failures import Outcome, attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import Fields
+from keycluster.console.names import key_name, principal_name
 from keycluster.console.page import Page, Section
-from keycluster.console.pairs import pair_words, parse_pairs
+from keycluster.console.pairs import pair_lines, pair_words, parse_pairs
 from keycluster.reports.command_lines import command
 
 SECTION = Section("Explain", "/identities")
@@ -24,6 +27,8 @@ async def explain(page: Page) -> Response:
         failure=outcome.failure,
         decision=decision,
         command=shown,
+        lines=partial(_lines, page.query),
+        action=_action(page.query),
         holder_url=holder_url(decision.principal) if decision else "",
         key_url=_key_url(decision.resource) if decision else "",
         statement_url=statement_url,
@@ -32,9 +37,11 @@ async def explain(page: Page) -> Response:
 
 async def _simulate(page: Page) -> tuple[SimulateAccessResponse, str]:
     query = page.query
-    principal, action, target = query.text("principal"), query.text("action"), query.text("resource")
-    action = action if ":" in action else f"kms:{action}"
-    context, conditions = _pairs(query, "context", "Encryption context"), _pairs(query, "condition", "Conditions")
+    principal, action, target = principal_name(query.text("principal")), _action(query), query.text("resource")
+    target = "" if target == "*" and "typed" in query else target
+    target = key_name(target) if target and action.startswith("kms:") else target
+    context = parse_pairs(_lines(query, "context"), "Encryption context")
+    conditions = parse_pairs(_lines(query, "condition"), "Conditions")
     decision = await page.client.simulate_access(
         principal=principal,
         action_name=action,
@@ -46,9 +53,16 @@ async def _simulate(page: Page) -> tuple[SimulateAccessResponse, str]:
     return decision, command("iam simulate", *arguments, context=pair_words(context), condition=pair_words(conditions))
 
 
-def _pairs(query: Fields, name: str, label: str) -> dict[str, str]:
-    """A link repeats the parameter for each pair, and the form sends one parameter with a line for each."""
-    return parse_pairs((line for value in query.all(name) for line in value.split("\r\n")), label)
+def _action(query: Fields) -> str:
+    return query.text("action") if ":" in query.text("action") else f"kms:{query.text('action')}"
+
+
+def _lines(query: Fields, name: str) -> list[str]:
+    """The form sends one parameter with a line for each pair. A link repeats it, with a recorded call's exact pairs."""
+    lines = [line for value in query.all(name) for line in value.split("\r\n")]
+    if "typed" in query:
+        return lines
+    return [pair_lines(dict([line.split("=", 1)]))[0] if "=" in line else line for line in lines]
 
 
 def holder_url(principal: str) -> str:

@@ -10,9 +10,9 @@ from keycluster.cluster.wire.operations import Tag
 from keycluster.cluster.wire.trail import LookupEventsRequest
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
-from keycluster.console.failures import attempt_all
+from keycluster.console.failures import attempt, attempt_all
 from keycluster.console.formatting import url
-from keycluster.console.key_header import key_facts, load_key_header
+from keycluster.console.key_header import all_material, key_facts, load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pages.keys import MANAGERS, ORIGINS, USAGES
 from keycluster.console.trail import search_for
@@ -35,7 +35,12 @@ async def overview(page: Page) -> Response:
         page.client.list_resource_tags(key_id=header.key_id), last_use.of_key(page.client, header.key_id)
     )
     labels = MANAGERS | ORIGINS | USAGES
-    return page.render("keys/overview.html", header=header, tab="Overview", tags=tags, usage=usage, labels=labels)
+    materials = None
+    if header.metadata and header.metadata.key_state == "PendingImport" and header.metadata.current_key_material_id:
+        materials = (await attempt(all_material(page))).value
+    return page.render(
+        "keys/overview.html", header=header, tab="Overview", tags=tags, usage=usage, labels=labels, materials=materials
+    )
 
 
 @SECTION.get("/keys/{key_id}/calls")
@@ -69,7 +74,9 @@ async def enable(page: Page) -> Change:
         state=await _state(page),
     )
     apply, done = partial(page.client.enable_key, key_id=key), _done(page, "The key is enabled.")
-    return Change("Enable key", impact, command("key enable", key), apply, done, facts=await key_facts(page))
+    return Change(
+        "Enable key", impact, command("key enable", key), apply, done, facts=await key_facts(page, "EnableKey")
+    )
 
 
 @change(SECTION, "/keys/{key_id}/disable")
@@ -82,36 +89,47 @@ async def disable(page: Page) -> Change:
         partial(page.client.disable_key, key_id=key),
         _done(page, "The key is disabled."),
         is_destructive=True,
-        facts=await key_facts(page),
+        facts=await key_facts(page, "DisableKey"),
     )
 
 
-@change(SECTION, "/keys/{key_id}/schedule-deletion")
+async def deletion_form(page: Page) -> Response:
+    return page.render("keys/schedule_deletion.html", header=await load_key_header(page))
+
+
+@change(SECTION, "/keys/{key_id}/schedule-deletion", form=deletion_form)
 async def schedule_deletion(page: Page) -> Change:
     key, days = page.path["key_id"], page.form.integer("days", 30, least=7, most=30, label="The waiting period")
     return Change(
         "Schedule deletion",
-        await impacts.schedule_deletion(page.client, key),
+        await impacts.schedule_deletion(page.client, key, days),
         command("key schedule-deletion", key, days=days),
         partial(page.client.schedule_key_deletion, key_id=key, pending_window_in_days=days),
         _done(page, "The deletion is scheduled."),
         is_destructive=True,
-        facts=await key_facts(page),
-        template="keys/schedule_deletion.html",
+        facts=[*await key_facts(page, "ScheduleKeyDeletion"), ("Waiting period", f"{days} days")],
     )
 
 
 @change(SECTION, "/keys/{key_id}/cancel-deletion")
 async def cancel_deletion(page: Page) -> Change:
     key = page.path["key_id"]
+    done = _done(page, "The deletion is cancelled.")
+
+    async def apply() -> Done:
+        await page.client.cancel_key_deletion(key_id=key)
+        result = {"Disabled": " The key is disabled.", "PendingImport": " The key waits for its material."}
+        return replace(done, text=done.text + result.get((await attempt(_state(page))).value or "", ""))
+
+    effect = "The key is kept. It stays unusable until you enable it, or import any material that it lacks."
     return Change(
         "Cancel deletion",
-        Impact(target=f"key {key}", effect="The key is kept, and is disabled.", state=await _state(page)),
+        Impact(target=f"key {key}", effect=effect, state=await _state(page)),
         command("key cancel-deletion", key),
-        partial(page.client.cancel_key_deletion, key_id=key),
-        _done(page, "The deletion is cancelled. The key is disabled."),
+        apply,
+        done,
         is_routine=True,
-        facts=await key_facts(page),
+        facts=await key_facts(page, "CancelKeyDeletion"),
     )
 
 
@@ -157,4 +175,5 @@ async def untag(page: Page) -> Change:
         partial(page.client.untag_resource, key_id=key, tag_keys=[name]),
         _done(page, "The tag is removed."),
         is_destructive=True,
+        facts=await key_facts(page, "UntagResource"),
     )

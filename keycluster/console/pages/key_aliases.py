@@ -10,10 +10,10 @@ from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
-from keycluster.console.key_header import ALIASES_MAX, load_key_header
+from keycluster.console.key_header import ALIASES_MAX, key_facts, load_key_header
+from keycluster.console.names import key_id_or_arn, new_alias_name
 from keycluster.console.page import Page, Section
 from keycluster.console.pages.key import overview
-from keycluster.console.pages.keys import alias_name
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import Impact
 from keycluster.reports.impacts import keys as impacts
@@ -24,7 +24,7 @@ SECTION = Section("Aliases", "/keys")
 
 @change(SECTION, "/keys/{key_id}/aliases", form=overview)
 async def add_alias(page: Page) -> Change:
-    key, alias = page.path["key_id"], alias_name(page.form.required("alias"))
+    key, alias = page.path["key_id"], new_alias_name(page.form.required("alias"))
     return Change(
         "Add alias",
         Impact(target=f"key {key}", effect=f"Requests can name the key as {alias}."),
@@ -69,13 +69,13 @@ async def move_form(page: Page) -> Response:
 
 @change(SECTION, "/keys/{key_id}/move-alias", form=move_form)
 async def move_alias(page: Page) -> Change:
-    alias, named = await _own_alias(page), page.form.required("target", "The new key")
-    if "alias/" in named:
-        named = (await page.client.describe_key(key_id=named)).key_metadata.key_id
+    alias = await _own_alias(page)
+    named = await key_id_or_arn(page, page.form.required("target", "The new key"))
     if (arn := Arn.parse(named)) and (arn.region, arn.account) != (page.region, page.caller.account):
         raise BadInput("An alias can name only a key of its own region and account.")
-    if (target := arn.name if arn else named.removeprefix("key/")) == page.path["key_id"]:
+    if (target := arn.name if arn else named) == page.path["key_id"]:
         raise BadInput(f"{alias} already names this key.")
+    facts = await key_facts(page, "UpdateAlias", key=target)
     return Change(
         "Move alias",
         await impacts.change_alias(page.client, alias, to=target),
@@ -83,5 +83,5 @@ async def move_alias(page: Page) -> Change:
         partial(page.client.update_alias, alias_name=alias, target_key_id=target),
         Done(url("/keys", target), f"{alias} names this key."),
         back=url("/keys", page.path["key_id"]),
-        facts=[("New key", target)],
+        facts=[("New key", target), *(("Its aliases", names) for _, names in facts)],
     )

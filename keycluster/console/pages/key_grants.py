@@ -1,37 +1,48 @@
 """A key's grants."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from starlette.responses import Response
 
-from keycluster.cluster.wire.operations import GrantConstraints
+from keycluster.cluster.wire.operations import GrantConstraints, GrantListEntry
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt_all
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.given_access import GivenAccess, usual_operations
-from keycluster.console.identities import iam_arn, outside_risks
+from keycluster.console.identities import outside_risks
 from keycluster.console.key_header import key_facts, load_key_header
+from keycluster.console.listing import listing
+from keycluster.console.names import principal_arn
 from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_words, parse_pairs
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import Impact
 from keycluster.reports.impacts import keys as impacts
+from keycluster.reports.text_search import grant_text
 
 SECTION = Section("Grants", "/keys")
 
 OPERATIONS_MAX: Final = 20
+GRANTS_PER_CALL: Final = 100
+ORDERS: Final[dict[str, Callable[[GrantListEntry], object]]] = {
+    "newest": lambda grant: -grant.creation_date,
+    "oldest": lambda grant: grant.creation_date,
+    "principal": lambda grant: (grant.grantee_service_principal or grant.grantee_principal).lower(),
+    "name": lambda grant: (not grant.name, grant.name.lower()),
+}
 
 
 async def grants(page: Page) -> Response:
-    header, client, query = await load_key_header(page), page.client, page.query
+    header, client = await load_key_header(page), page.client
+    grant_id = page.query.text("grant_id") or None
+    responses = client.paginate(client.list_grants, key_id=header.key_id, grant_id=grant_id, limit=GRANTS_PER_CALL)
     listed, users, roles = await attempt_all(
-        client.list_grants(
-            key_id=header.key_id, grant_id=query.text("grant_id") or None, marker=query.text("marker") or None
-        ),
+        listing(page, responses, entries=lambda response: response.grants, text=grant_text, orders=ORDERS),
         client.iam.list_users(),
         client.iam.list_roles(),
     )
@@ -49,10 +60,11 @@ async def grants(page: Page) -> Response:
 @change(SECTION, "/keys/{key_id}/grants", form=grants)
 async def create_grant(page: Page) -> Change:
     key, form = page.path["key_id"], page.form
-    grantee, operations = iam_arn(page, form.required("grantee"), "user"), list(dict.fromkeys(form.all("operation")))
+    operations = list(dict.fromkeys(form.all("operation")))
     if not 0 < len(operations) <= OPERATIONS_MAX:
         raise BadInput(f"Choose at least one operation, and at most {OPERATIONS_MAX}.")
     name, context = form.text("name") or None, parse_pairs(form.raw("context").split("\n"), "Encryption context")
+    grantee = await principal_arn(page, form.required("grantee"))
     outside = outside_risks(page, grantee)
     access = GivenAccess(page, [grantee], [f"kms:{each}" for each in operations], key, context)
     done = Done(url("/keys", key, "grants"), "The grant is created.")
@@ -77,8 +89,9 @@ async def create_grant(page: Page) -> Change:
     )
     facts = [("Grantee", grantee), ("Operations", ", ".join(operations))]
     facts.append(("Encryption context", ", ".join(pair_words(context)) or "Any"))
+    facts += [("Name", name)] if name else []
     shown = command("grant create", key, grantee, allow=",".join(operations), name=name, context=pair_words(context))
-    return Change("Create grant", impact, shown, apply, done, facts=await key_facts(page) + facts)
+    return Change("Create grant", impact, shown, apply, done, facts=await key_facts(page, "CreateGrant") + facts)
 
 
 @change(SECTION, "/keys/{key_id}/grants/{grant_id}/revoke")
@@ -91,5 +104,5 @@ async def revoke_grant(page: Page) -> Change:
         partial(page.client.revoke_grant, key_id=key, grant_id=grant_id),
         Done(url("/keys", key, "grants"), "The grant is revoked."),
         is_destructive=True,
-        facts=[("Key", key), *await key_facts(page)],
+        facts=[("Key", key), *await key_facts(page, "RevokeGrant")],
     )

@@ -9,12 +9,13 @@ from starlette.responses import Response
 
 from keycluster.client.key_material import BadMaterial, earliest_expiry, import_material, material_of, public_key_pem
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
+from keycluster.cluster.wire.operations import KeyMetadata
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
-from keycluster.console.formatting import url
+from keycluster.console.formatting import timestamp, url
 from keycluster.console.forms import BadInput
-from keycluster.console.key_header import load_key_header
+from keycluster.console.key_header import all_material, key_facts, load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.reports import last_use
 from keycluster.reports.command_lines import command
@@ -50,16 +51,29 @@ def _done(page: Page, text: str) -> Done:
 @change(SECTION, "/keys/{key_id}/rotate")
 async def rotate(page: Page) -> Change:
     key = page.path["key_id"]
+    facts = await key_facts(page, "RotateKeyOnDemand")
     described = await last_use.if_allowed(page.client.describe_key(key_id=key))
+    if described:
+        await _check_rotatable(page, described.key_metadata)
     impact = Impact(
         target=f"key {key}",
-        effect="New data is encrypted with new key material. Existing ciphertexts still decrypt. An imported key "
-        "needs its next material imported first.",
+        effect="New data is encrypted with new key material. Existing ciphertexts still decrypt.",
         undo=f"{PERMANENT} A key has a limited number of rotations on demand.",
         state=described and described.key_metadata.current_key_material_id,
     )
     apply = partial(page.client.rotate_key_on_demand, key_id=key)
-    return Change("Rotate key", impact, command("key rotate", key), apply, _done(page, "The rotation is requested."))
+    done = _done(page, "The rotation is requested.")
+    return Change("Rotate key", impact, command("key rotate", key), apply, done, facts=facts)
+
+
+async def _check_rotatable(page: Page, key: KeyMetadata) -> None:
+    if key.key_spec != SYMMETRIC_DEFAULT or key.custom_key_store_id:
+        raise BadInput("Only symmetric encryption keys outside custom key stores rotate.")
+    if key.multi_region_configuration and key.multi_region_configuration.multi_region_key_type == "REPLICA":
+        raise BadInput("A replica rotates with its primary key. Rotate that one.")
+    materials = await last_use.if_allowed(all_material(page)) if key.origin == "EXTERNAL" else None
+    if materials is not None and not any(each.key_material_state == "PENDING_ROTATION" for each in materials):
+        raise BadInput("This key has no new material to rotate to. Import it first, and into each of its replicas.")
 
 
 @change(SECTION, "/keys/{key_id}/enable-rotation", form=material)
@@ -87,6 +101,7 @@ async def disable_rotation(page: Page) -> Change:
         command("key disable-rotation", key),
         partial(page.client.disable_key_rotation, key_id=key),
         _done(page, "Automatic rotation is off."),
+        facts=await key_facts(page, "DisableKeyRotation"),
     )
 
 
@@ -124,13 +139,17 @@ async def import_key(page: Page) -> Change:
         target=f"key {key_id}",
         effect="The key is permanently bound to this material. Keep a copy: if the material expires or is deleted, "
         "the key works again only once the same material is imported.",
-        undo="Delete the material. The key still accepts no other in its place.",
+        undo="Delete the material. The key still accepts no other in its place."
+        + (" `key rotations` shows the material's ID." if key.current_key_material_id else ""),
+        undo_command=command("key delete-material", key_id, material="ID" if key.current_key_material_id else None),
         risks=(f"The key stops working in {days} days, unless the material is imported again.",) if days else (),
         state=(key.key_state, key.current_key_material_id),
     )
     options = {"encoding": encoding, "expires": f"{days}d" if days else is_permanent and "never", "new": is_new}
     shown = command("key import", key_id, "material.txt", **options)
-    facts = [("Material", f"{len(secret):,} bytes, for {key.key_spec}")]
+    expiry = timestamp(time.time() + days * last_use.DAY_S, "%Y-%m-%d") if days else "Never"
+    facts = await key_facts(page, "ImportKeyMaterial")
+    facts += [("Material", f"{len(secret):,} bytes, for {key.key_spec}"), ("Expires", expiry)]
     return Change("Import material", impact, shown, apply, done, facts=facts)
 
 

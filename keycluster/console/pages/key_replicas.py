@@ -9,9 +9,9 @@ from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.formatting import pretty_json, url
 from keycluster.console.forms import BadInput
-from keycluster.console.key_header import load_key_header
+from keycluster.console.key_header import key_facts, load_key_header
 from keycluster.console.page import Page, Section
-from keycluster.console.pairs import pair_words, parse_pairs
+from keycluster.console.pairs import pair_lines, pair_words, parse_pairs
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import Impact
 from keycluster.reports.primary_settings import PrimarySettings, read_primary, why_not_copyable
@@ -24,7 +24,7 @@ def _defaults(primary: PrimarySettings) -> dict[str, str]:
     policy = primary.policy or ""
     return {
         "policy": policy if "\n" in policy else pretty_json(policy),
-        "tags": "\n".join(pair_words(primary.tags or {})),
+        "tags": "\n".join(pair_lines(primary.tags or {})),
         "description": primary.description or "",
     }
 
@@ -84,7 +84,11 @@ async def replicate(page: Page) -> Change:
         command("key replicate", key, region, **options),
         apply,
         Done(url("/keys", key), f"The replica in {region} is being created."),
-        facts=[("Replica's region", region), ("Tags", ", ".join(pair_words(tags)) or "None")],
+        facts=[
+            *await key_facts(page, "ReplicateKey"),
+            ("Replica's region", region),
+            ("Tags", ", ".join(pair_words(tags)) or "None"),
+        ],
         document=policy,
     )
 

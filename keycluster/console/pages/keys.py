@@ -16,12 +16,14 @@ from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput, Fields
+from keycluster.console.names import key_id_or_arn, new_alias_name
 from keycluster.console.page import Page, Section
-from keycluster.console.pairs import pair_words, parse_pairs
+from keycluster.console.pairs import pair_words, parse_pairs, split_pair
 from keycluster.console.permissions import permissions
 from keycluster.reports import last_use
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import Impact
+from keycluster.reports.key_order import sorted_keys
 
 SECTION = Section("Keys", "/keys", icon="key", order=20)
 
@@ -29,7 +31,7 @@ KEYS_PER_PAGE: Final = 50
 SEARCH_S: Final = 0.8
 """A search that would take longer shows the keys that it has found, and a link that continues it."""
 SORTED_SEARCH_S: Final = 20.0
-"""A search by last use must cover all keys. If it takes longer, the page says that it is incomplete."""
+"""A search with an order or by last use must cover all keys. If it takes longer, the page says so."""
 SORTED_KEYS_MAX: Final = 1_000
 USES: Final = {
     "used 1": "Within a day",
@@ -38,7 +40,13 @@ USES: Final = {
     "unused 90": "Not for 90 days",
     "unused 365": "Not for a year",
 }
-ORDERS: Final = {"oldest-use": "Oldest use", "newest-use": "Newest use"}
+ORDERS: Final = {
+    "alias": "Alias",
+    "newest": "Newest",
+    "oldest": "Oldest",
+    "oldest-use": "Oldest use",
+    "newest-use": "Newest use",
+}
 MANAGERS: Final = {"CUSTOMER": "Customer managed", "AWS": "AWS managed"}
 ORIGINS: Final = {"AWS_KMS": "Generated here", "EXTERNAL": "Imported", "AWS_CLOUDHSM": "Custom key store"}
 USAGES: Final = {
@@ -73,15 +81,16 @@ async def list_keys(page: Page) -> Response:
     filters = _filters(page.query)
     use, order = page.query.choice("use", USES), page.query.choice("sort", ORDERS)
     days = {f"{kind}_days": int(use.split()[1]) if use.startswith(kind) else None for kind in ("unused", "used")}
-    is_by_use = bool(use or order)
-    found = await attempt(_search_by_use(page, filters, days, order) if is_by_use else _search(page, filters))
+    is_sorted = bool(use or order)
+    found = await attempt(_search_all(page, filters, days, order) if is_sorted else _search(page, filters))
     return page.render(
         "keys/list.html",
         failure=found.failure,
         results=found.value,
         may=await permissions(page, "kms:CreateKey"),
-        is_filtered=is_by_use or any(filters.values()),
-        is_by_use=is_by_use,
+        is_filtered=is_sorted or any(filters.values()),
+        is_sorted=is_sorted,
+        searched=(filters["text"] or "").lower(),
         uses=USES,
         orders=ORDERS,
         sorted_max=SORTED_KEYS_MAX,
@@ -91,7 +100,7 @@ async def list_keys(page: Page) -> Response:
         command=command(
             "key list",
             search=filters["text"],
-            tag=page.query.text("tag"),
+            tag="".join(split_pair(page.query.text("tag"))),
             state=filters["key_state"],
             manager=filters["key_manager"],
             origin=filters["origin"],
@@ -107,7 +116,7 @@ def _filters(query: Fields) -> dict[str, Any]:
     text = query.text("q")
     if arn := Arn.parse(text):
         text = arn.resource.removeprefix("key/")
-    tag_key, equals, tag_value = query.text("tag").partition("=")
+    tag_key, equals, tag_value = split_pair(query.text("tag"))
     if equals and not tag_key:
         raise BadInput("Tag must be KEY or KEY=VALUE.")
     return {
@@ -137,17 +146,18 @@ async def _search(page: Page, filters: dict[str, Any]) -> Results:
             return results
 
 
-async def _search_by_use(page: Page, filters: dict[str, Any], days: dict[str, int | None], order: str) -> Results:
+async def _search_all(page: Page, filters: dict[str, Any], days: dict[str, int | None], order: str) -> Results:
     """Searches all keys for each page. Its marker is a position in the sorted matches."""
     start = page.query.integer("marker", 0, most=SORTED_KEYS_MAX - 1)
     results, end = Results(None), start + KEYS_PER_PAGE
     with trio.move_on_after(SORTED_SEARCH_S) as scope:
         async for found in page.client.paginate(page.client.search_keys, **filters, include_last_use=True, limit=1_000):
             matches = [key for key in found.keys if last_use.is_selected(key, **days)]
-            results.keys = last_use.sorted_by_use(results.keys + matches, newest_first=order == "newest-use")[:end]
+            results.keys = sorted_keys(results.keys + matches, order)[:end]
             results.searched += found.searched
             results.matches += len(matches)
-            results.unknown_uses += sum(last_use.idle_since(key) is None for key in found.keys)
+            if any(days.values()) or order.endswith("-use"):
+                results.unknown_uses += sum(last_use.idle_since(key) is None for key in found.keys)
     results.keys, results.is_unfinished = results.keys[start:], scope.cancelled_caught
     results.marker = str(end) if end < min(results.matches, SORTED_KEYS_MAX) else None
     return results
@@ -156,9 +166,7 @@ async def _search_by_use(page: Page, filters: dict[str, Any], days: dict[str, in
 @SECTION.get("/keys/open")
 async def open_key(page: Page) -> Response:
     """Opens a key by its id or alias, for users who may not list keys."""
-    key = page.query.required("key")
-    if "alias/" in key:
-        key = (await page.client.describe_key(key_id=key)).key_metadata.key_id
+    key = await key_id_or_arn(page, page.query.required("key"))
     return page.redirect(url("/keys", key.rpartition("/")[2]))
 
 
@@ -178,7 +186,7 @@ async def create_key(page: Page) -> Change:
     tags = parse_pairs(form.raw("tags").split("\n"), "Tags")
     material = form.text("material", "AWS_KMS")
     store = None if material in ORIGINS else material
-    alias = alias_name(form.text("alias")) if form.text("alias") else None
+    alias = new_alias_name(form.text("alias")) if form.text("alias") else None
     if alias is not None:
         await _check_unused(page, alias)
     options: dict[str, Any] = {} if spec == SYMMETRIC_DEFAULT else {"spec": spec, "usage": usage}
@@ -215,15 +223,8 @@ async def create_key(page: Page) -> Change:
     return Change("Create key", impact, command("key create", **options), apply, done, is_routine=True)
 
 
-def alias_name(text: str) -> str:
-    return text if text.startswith("alias/") else f"alias/{text}"
-
-
 async def _check_unused(page: Page, alias: str) -> None:
-    """Rejects a bad alias before the key exists, because a key can't be deleted for seven days."""
-    name = alias.removeprefix("alias/")
-    if not (name.isascii() and name.translate(str.maketrans("/_-", "000")).isalnum()) or name.startswith("aws/"):
-        raise BadInput("An alias has only letters, digits, /, _ and -, and doesn't begin with aws/.")
+    """Rejects an alias in use before the key exists, because a key can't be deleted for seven days."""
     try:
         await page.client.describe_key(key_id=alias)
     except (errors.NotFoundException, errors.AccessDeniedException):

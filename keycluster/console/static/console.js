@@ -54,7 +54,16 @@ async function refresh(element) {
   }
 }
 
+// A narrow table shows each row as a block (console.css), in which each cell repeats its column's heading.
+function labelCells(table) {
+  for (const cell of table.querySelectorAll("tbody tr:not(.reason) > td:not(:first-child, [colspan], [colspan] ~ *)")) {
+    const heading = table.tHead?.rows[0].cells[cell.cellIndex];
+    if (heading && !heading.querySelector(".visually-hidden")) cell.dataset.label ??= heading.textContent;
+  }
+}
+
 function activate(parent) {
+  parent.querySelectorAll("table").forEach(labelCells);
   parent.querySelectorAll("[data-load]").forEach((element) => load(element, element.dataset.load));
   parent.querySelectorAll("[data-live]").forEach(refresh);
 }
@@ -62,6 +71,8 @@ function activate(parent) {
 document.addEventListener("DOMContentLoaded", () => {
   document.querySelectorAll("[data-needs-script]").forEach((element) => (element.hidden = false));
   activate(document);
+  // The response to a POST isn't cached, so going back to it would show the browser's error page. This makes it a GET.
+  if (document.querySelector("[data-posted]")) history.replaceState(null, "", location.href);
 });
 
 // Puts a file into a text field: as it is if it is text, and otherwise in Base64. Forms can't carry files.

@@ -1,10 +1,12 @@
 """The impact of destructive steps on keys, aliases, grants and key stores. `key` is an id or an ARN."""
 
+import time
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from keycluster.client import errors
 from keycluster.client.key_client import RegionOperations
+from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.wire.access import DENIED
 from keycluster.cluster.wire.operations import GrantListEntry, KeyMetadata
 from keycluster.reports import last_use
@@ -47,12 +49,22 @@ async def disable(client: RegionOperations, key: str) -> Impact:
     return reversible(impact, is_change=state == "Enabled" if metadata else None, needs="kms:DescribeKey")
 
 
-async def schedule_deletion(client: RegionOperations, key: str) -> Impact:
+async def schedule_deletion(client: RegionOperations, key: str, days: int) -> Impact:
+    if not 7 <= days <= 30:
+        raise errors.ValidationException("The waiting period must be from 7 to 30 days.")
     metadata = await _described(client, key)
+    related = metadata and metadata.multi_region_configuration
+    when = time.strftime("on %Y-%m-%d at about %H:%M UTC", time.gmtime(time.time() + days * last_use.DAY_S))
+    when = f"in {days} days, {when}"
+    if related and related.multi_region_key_type == "PRIMARY" and related.replica_keys:
+        regions = ", ".join(each.region or "" for each in related.replica_keys)
+        when = f"{days} days after the last of its replicas ({regions}) is deleted, which this step doesn't schedule"
+    elif metadata is None:
+        when += ", or later if it has replicas"
     return Impact(
         target=f"key {key}",
-        effect="The key stops working immediately. After the waiting period it is destroyed, and nothing that it has "
-        "encrypted can be decrypted again.",
+        effect=f"The key stops working immediately. It is destroyed {when}. Then nothing that it has encrypted can be "
+        "decrypted with it.",
         last_use=await last_use.of_key(client, key),
         undo="Cancel the deletion within the waiting period. That leaves the key disabled, until you enable it.",
         undo_command=command("key cancel-deletion", key),
@@ -127,7 +139,12 @@ async def change_alias(
         effect = (
             f"Requests that name {alias} use key {to}. A Decrypt that names it fails for the old key's ciphertexts."
         )
-        if (new := await _described(client, to)) and not new.enabled:
+        if (new := await _described(client, to)) and metadata and _kind(new) != _kind(metadata):
+            raise errors.ValidationException(
+                f"{alias} names a {metadata.key_spec} key for {metadata.key_usage}, and can only be moved to a key of "
+                f"the same type and key usage. Key {to} is a {new.key_spec} key for {new.key_usage}."
+            )
+        if new and not new.enabled:
             risks = (f"Key {to} is in the state {new.key_state}, so requests that name the alias will fail.",)
         if checks_callers:
             calls = RecentCalls(unavailable="that needs kms:DescribeKey on both keys")
@@ -148,6 +165,12 @@ async def change_alias(
         risks=risks,
         state=key,
     )
+
+
+def _kind(key: KeyMetadata) -> tuple[str | None, bool]:
+    """Returns the properties that UpdateAlias can't change."""
+    spec = KEY_SPECS.get(key.key_spec or "")
+    return key.key_usage, spec is None or spec.is_pair
 
 
 def _denied_callers(calls: RecentCalls, *, old_arn: str | None) -> Iterator[str]:

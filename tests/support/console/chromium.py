@@ -10,12 +10,21 @@ from tests.support.programs import INSTALLED
 
 AXE = INSTALLED.parent / "node_modules" / "axe-core" / "axe.min.js"
 WIDE, NARROW = {"width": 1280, "height": 800}, {"width": 400, "height": 800}
-LAPTOP = {"width": 1360, "height": 900}
+LAPTOP, PHONE = {"width": 1360, "height": 900}, {"width": 360, "height": 800}
 WAIT_MS_MAX = 60_000
 ARGUMENTS = [
     "--disable-background-networking",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
 ]
+
+
+OUT_OF_VIEW = """() => [...document.querySelectorAll("main :is(a, button, .badge, td, h2, h3, dd, label)")]
+    .filter((each) => {
+        const box = each.getBoundingClientRect();
+        const frame = (each.closest(".table, .card") ?? document.body).getBoundingClientRect();
+        return each.checkVisibility() && box.width > 1 && box.right > Math.min(frame.right, innerWidth) + 1;
+    })
+    .map((each) => each.innerText.slice(0, 40))"""
 
 
 class Tab:
@@ -75,6 +84,17 @@ class Tab:
         assert group.evaluate("element => element.scrollWidth - element.clientWidth") == 0
         assert row["y"] + row["height"] <= LAPTOP["height"]
         self.page.set_viewport_size(WIDE)
+
+    def out_of_view(self, name: str) -> list[str]:
+        """Returns the actions and results that a laptop or a phone shows only after scrolling sideways."""
+        self.page.locator("[data-load][aria-busy]").first.wait_for(state="detached")
+        found = []
+        for variant, size in (("laptop", LAPTOP), ("phone", PHONE)):
+            self.page.set_viewport_size(size)
+            self._screenshot(name, variant)
+            found += [f"{name} on a {variant}: {text!r}" for text in self.page.evaluate(OUT_OF_VIEW)[:3]]
+        self.page.set_viewport_size(WIDE)
+        return found
 
     def _screenshot(self, name: str, variant: str) -> None:
         if name and (directory := os.environ.get("KEYCLUSTER_SCREENSHOTS")):
