@@ -62,17 +62,21 @@ def fill_with_long_names(site):
 @pytest.mark.timeout(900)
 def test_no_action_or_result_is_out_of_view(site, tab):
     key, pages = fill_with_long_names(site), {}
-    for view in crawl(site.log_in(site.operator.root), write=False):
+    browser = site.log_in(site.operator.root)
+    for view in crawl(browser, write=False):
         is_audited = "@" in view.response.url.path  # The same pages, without their actions.
         if view.status == 200 and view.response.text.startswith("<!doctype") and not is_audited:
             route = route_of("GET", view.path)[1].replace("{kind}", f"{view.path}/".split("/")[2])
             weight = (key in view.path, view.response.text.count("Longest"), len(view.response.text))
             pages[route] = max(pages.get(route, ()), (weight, str(view.response.url)))
-    tab.log_in(site.operator.root)
+    # The same session, because it holds the finished access review.
+    tab.context.add_cookies(
+        [{"name": name, "value": value, "url": site.url} for name, value in browser.http.cookies.items()]
+    )
     hidden = []
     for route, (_, url) in pages.items():
         if not route.startswith(("/audit", "/usage")):
-            tab.page.goto(url)
+            assert tab.page.goto(url).ok, url
             hidden += tab.out_of_view("long" + re.sub(r"\W+", "-", route).rstrip("-"))
     assert len(pages) > 40
     assert not hidden, "\n".join(hidden)
