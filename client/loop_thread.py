@@ -60,9 +60,12 @@ class LoopThread:
         self._posted: deque[Callable[[], object]] = deque()
         # Not the loop's own wake-up socket: under gevent, the loop must be created in its thread, which is later.
         self._wake_receiver, self._wake_sender = socket.socketpair()
-        for end in (self._wake_receiver, self._wake_sender):
+        ends = self._wake_receiver, self._wake_sender
+        for end in ends:
             end.setblocking(False)
-            weakref.finalize(self, end.close).atexit = False  # Not earlier, or `post` could hit a reused descriptor.
+        # Not earlier, or `post` could hit a reused descriptor.
+        self._close_ends = weakref.finalize(self, lambda: [end.close() for end in ends])
+        self._close_ends.atexit = False  # An `atexit` handler may still make calls.
 
     @property
     def is_alive(self) -> bool:
@@ -127,6 +130,7 @@ class LoopThread:
     def _end(self, failure: BaseException | None) -> None:
         self._on_end(self)
         self.failure, self._has_ended = failure, True
+        self._close_ends.atexit = True  # Otherwise the exit warns of unclosed sockets.
         self._posted.clear()
         _unfinished.discard(self)
 

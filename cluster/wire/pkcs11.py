@@ -287,6 +287,7 @@ DEVICE_FAULTS: Final = frozenset(
         CKR.DEVICE_MEMORY,
         CKR.DEVICE_REMOVED,
         CKR.HOST_MEMORY,
+        CKR.SESSION_COUNT,  # A YubiHSM's module takes one of the device's 16 sessions only at the login.
         CKR.SESSION_HANDLE_INVALID,
         CKR.TOKEN_NOT_PRESENT,
     }

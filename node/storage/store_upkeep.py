@@ -35,6 +35,7 @@ URGENT_WAL_BYTES: Final = 256 << 20
 URGENT_AFTER_S: Final = 300.0
 """A verification keeps SQLite from emptying the WAL. Beyond this time or that size, it continues without pauses."""
 EVICTION_S_MAX: Final = 30.0
+RESTORE_AGAIN_S: Final = 5.0
 
 log = structlog.get_logger(__name__)
 
@@ -84,11 +85,16 @@ class StoreUpkeep:
         self._began_at -= DAY_NS
 
     async def restore_wals(self) -> None:
-        """Puts back deleted write-ahead logs. A write does that too, but an idle node makes none."""
+        """Puts back deleted write-ahead logs. A write does that too, but an idle node makes none.
+
+        On a full disk it waits for space, which the node reports as lacking.
+        """
         for store in self._stores:
-            if store.database.wal.is_lost():
-                with suppress(DiskFull):  # The node reports that, and the next call tries again.
+            while store.database.wal.is_lost():
+                with suppress(DiskFull):
                     await self._disk.run(store.database.restore_wal)
+                    break
+                await trio.sleep(RESTORE_AGAIN_S)
 
     async def verify(self) -> None:
         """Verifies all stores, in a quarter of the event loop's time (`pacing.py`). Raises `StoreDamaged`."""
@@ -96,6 +102,7 @@ class StoreUpkeep:
         reads_disk = True
         for store in self._stores:
             reads_disk &= await self._evict(store.database.path)
+            await self.restore_wals()  # Or `DiskFull` would stop the node, which has the log's only copy open.
             with closing(store.verification()) as steps:
                 # This step reads the whole file, so the later ones don't make the event loop wait for the disk.
                 await self._disk.run(partial(next, steps, None))

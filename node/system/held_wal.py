@@ -39,10 +39,13 @@ class RealHeldWal:
         if not self._is_database_in_place():
             return
         unfinished = self._path.with_name(f"{self._path.name}.new")
-        with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as copy:
-            self._file.seek(0)
-            shutil.copyfileobj(self._file, copy)
-        self._rename(unfinished, self._path)
+        try:
+            with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as copy:
+                self._file.seek(0)
+                shutil.copyfileobj(self._file, copy)
+            self._rename(unfinished, self._path)
+        finally:
+            unfinished.unlink(missing_ok=True)  # A partial copy would keep the disk's last free space.
         self.follow()
         log.warning("a write-ahead log was deleted, and is restored: never delete these files", path=str(self._path))
 
@@ -54,6 +57,8 @@ class RealHeldWal:
             for descriptor in operating_system.open_descriptors():
                 if operating_system.is_descriptor_of(descriptor, lost):
                     os.dup2(restored.fileno(), descriptor, inheritable=False)
+        # The directory may have been moved behind a link. If the new file is gone already, it must count as lost.
+        self._name = self._current_name().removesuffix(" (deleted)")
 
     def _is_database_in_place(self) -> bool:
         return self._database.exists() and os.path.samestat(self._database.stat(), self._identity)

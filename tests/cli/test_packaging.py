@@ -139,8 +139,8 @@ def test_a_checkout_without_links_refuses_to_build(tmp_path: Path) -> None:
 @pytest.mark.nightly
 @pytest.mark.timeout(1_200)
 def test_collected_packages_install_without_a_network(built: Path, tmp_path: Path) -> None:
-    """Follows operate/packages.md: `make wheels` runs with internet access, and installing needs only its directory. pip
-    chooses the compiled wheel, and the pure one can replace it."""
+    """Follows operate/packages.md: `make wheels` runs with internet access, and installing needs only its directory.
+    pip chooses the compiled wheel, and the pure one can replace it."""
     wheels, installed = built / "wheels", tmp_path / "venv"
     subprocess.run(["make", "wheels", f"BIN={Path(sys.executable).parent}", "INSTALLED="], cwd=built, check=True)
     subprocess.run([sys.executable, "-m", "venv", installed], check=True)

@@ -28,3 +28,23 @@ def test_ctrl_c_in_a_background_task_reaches_the_main_task() -> None:
     command = [sys.executable, "-c", INTERRUPTED_IN_BACKGROUND]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.stdout, done.stderr) == ("interrupted\n", "")
+
+
+CLOSED_BEFORE_EXIT = """
+from keycluster.client.loop_thread import LoopThread
+
+class Client:
+    async def _open(self, connect): ...
+    async def aclose(self): ...
+
+thread = LoopThread(Client(), lambda _: None)
+thread.start()
+thread.stop()
+thread.join()
+"""
+
+
+def test_a_closed_client_that_lives_until_the_exit_causes_no_resource_warning() -> None:
+    command = [sys.executable, "-W", "always::ResourceWarning", "-c", CLOSED_BEFORE_EXIT]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    assert done.stderr == ""

@@ -42,7 +42,15 @@ from keycluster.node.hsm.state.durability import is_durable
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
 from keycluster.node.hsm.state.retired_cas import MISSED_ROTATION, RETIRED_OFFICER, ZEROISED
 from keycluster.node.hsm.tenant import Tenant, new_client
-from keycluster.node.hsm_protocol.facts import RecordRefused, check_record, content_of, is_suspension, supersedes
+from keycluster.node.hsm_protocol.facts import (
+    RecordRefused,
+    check_record,
+    content_of,
+    is_session_tombstone,
+    is_suspension,
+    supersedes,
+    without_session_keys,
+)
 from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.identity.pki import public_key_of
 
@@ -675,6 +683,8 @@ async def lacking_after_wait(link: HsmLink, records: Sequence[Fact], patience_s:
 
     It gives up once `patience_s` seconds pass without progress.
     """
+    # A session key may have been destroyed and forgotten since `records` were read, and would then never arrive.
+    records = [*without_session_keys(records), *filter(is_session_tombstone, records)]
     replica, until = MemberRecords(), None
     while True:
         await replica.read(link)

@@ -19,6 +19,7 @@ from keycluster.cluster.wire.hsm_officer import (
     Taken,
 )
 from keycluster.node.hsm.officer.member_records import PAGE_S_MAX, MemberRecords
+from keycluster.node.hsm_protocol.facts import is_news
 from keycluster.node.hsm_protocol.link_client import HsmLink
 
 
@@ -42,7 +43,8 @@ async def relay(link: HsmLink, records: Sequence[Fact]) -> bool:
     known = MemberRecords(await read_access_records(link))
     pages: list[list[Fact]] = []
     size = 0
-    for record in filter(known.lacks, records):
+    # Not `known.lacks`: without the keys, it would take every session key's tombstone for a forgotten one.
+    for record in (each for each in records if is_news(each, known.get)):
         size += len(record.content)
         if not pages or len(pages[-1]) == FACTS_MAX or size > FACTS_BYTES_MAX:
             pages.append([])

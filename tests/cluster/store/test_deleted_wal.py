@@ -70,6 +70,7 @@ def test_a_full_disk_delays_the_next_write(folder, apply, monkeypatch):
         patch.setattr(shutil, "copyfileobj", full)
         with pytest.raises(DiskFull):
             apply(put(b"k", b"2"))
+        assert not list(folder.glob("*.new"))  # It would take all the space that is left.
     apply(put(b"k", b"2"))
     assert after_a_crash(folder) == b"2"
 
@@ -78,6 +79,13 @@ def test_a_copy_of_the_directory_keeps_its_own_log(folder, apply):
     shutil.copytree(folder.rename(folder.with_name("old")), folder)
     apply(put(b"k", b"2"))
     assert after_a_crash(folder) == b"1"
+
+
+def test_a_directory_moved_behind_a_link_is_not_restored_for_ever(folder, apply):
+    folder.symlink_to(folder.rename(folder.with_name("moved")))
+    apply(put(b"k", b"2"))
+    assert not apply.store.database.wal.is_lost()
+    assert after_a_crash(folder) == b"2"
 
 
 @pytest.mark.slow

@@ -1,5 +1,7 @@
 """The daily verification and rewrite of the stores of KMS nodes and HSM nodes."""
 
+import errno
+import shutil
 from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
@@ -177,3 +179,22 @@ async def test_only_a_verification_that_reads_the_disk_is_reported(tmp_path, mon
         at_start = upkeep.verified_at
         await upkeep.verify()
         assert upkeep.verified_at == at_start
+
+
+async def test_a_verification_waits_for_space_to_restore_a_deleted_wal(tmp_path, monkeypatch):
+    """`DiskFull` would stop the node, whose open handle has the only copy of the latest writes."""
+    environment, copy, failures = real_environment(), shutil.copyfileobj, [OSError(errno.ENOSPC, "full")] * 2
+
+    def copy_if_space(*files):
+        if failures:
+            raise failures.pop()
+        copy(*files)
+
+    monkeypatch.setattr(shutil, "copyfileobj", copy_if_space)
+    monkeypatch.setattr(store_upkeep, "RESTORE_AGAIN_S", 0)
+    with closing(
+        RecordStore.open(tmp_path, key=bytes(32), disk=environment.disk, entropy=environment.entropy)
+    ) as store:
+        await trio.Path(f"{store.database.path}-wal").unlink()
+        await StoreUpkeep("a", [store], environment).verify()
+        assert not store.database.wal.is_lost()

@@ -67,7 +67,8 @@ async def test_a_module_without_gcm_may_keep_the_login_in_each_session(config, f
 
 @each_use
 @pytest.mark.parametrize(
-    ("code", "logins"), [(CKR.GENERAL_ERROR, 1), (CKR.USER_TYPE_INVALID, 1), (CKR.DEVICE_ERROR, 2)]
+    ("code", "logins"),
+    [(CKR.GENERAL_ERROR, 1), (CKR.USER_TYPE_INVALID, 1), (CKR.DEVICE_ERROR, 2), (CKR.SESSION_COUNT, 2)],
 )
 async def test_a_pin_is_sent_again_only_after_a_fault_of_the_device(config, faults, use, code, logins):
     faults.order("C_Login", f"{code} always")
