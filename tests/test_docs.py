@@ -138,11 +138,7 @@ def test_commands_of_the_runbook_are_understood() -> None:
 
 NOT_ON_THE_SITE = {
     "failback": {"After a restore", "After a power cut"},  # They need two regions: runbook/test_failback.py.
-    "packages": {
-        "Build the package",
-        "Without the package",
-        "In a container",
-    },  # Builds: cli/test_packaging.py, integrations/.
+    "packages": {"Build the package", "Without the package", "In a container"},  # cli/test_packaging.py.
     "seals": {"TPM", "systemd-creds", "PKCS #11 token", "Another region"},  # integrations/test_seals.py.
     "sites": {  # runbook/test_standby.py.
         *("Check the standby", "Switch over", "Switch back"),

@@ -78,9 +78,9 @@ def build_app(settings: Settings, sessions: Sessions, login: Login, reviews: Rev
     return DiscardUnreadBody(SecurityMiddleware(app, settings))
 
 
-def _is_change(routes: Sequence[tuple[re.Pattern[str], PageRoute]], target: str) -> bool:
+def _is_change(routes: Sequence[tuple[re.Pattern[str], PageRoute]], method: str, target: str) -> bool:
     path = urlsplit(target).path
-    return next((route.is_change for pattern, route in routes if pattern.match(path)), False)
+    return next((route.is_change for pattern, route in routes if route.method == method and pattern.match(path)), False)
 
 
 async def _static(request: Request) -> Response:

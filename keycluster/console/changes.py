@@ -80,17 +80,19 @@ Plan = Callable[[Page], Awaitable[Change]]
 
 
 def change(
-    section: Section, path: str, *, form: Handler | None = None, scopes: tuple[str, ...] = ()
+    section: Section, path: str, *, form: Handler | None = None, is_view: bool = False, scopes: tuple[str, ...] = ()
 ) -> Callable[[Plan], Plan]:
     """Registers a plan for GET and POST.
 
     `form` renders the page with the change's form, also after a failure: it then finds the user's input in `page.form`.
-    Without it, a link leads straight to the review, and its query has the fields.
+    Without it, a link leads straight to the review, and its query has the fields. `is_view` says that the form's
+    page also shows the state, and so is open to an auditor.
     """
 
     def register(plan: Plan) -> Plan:
         for method, handler in (("GET", partial(_show, plan, form)), ("POST", partial(_submit, plan))):
-            section.routes.append(PageRoute(method, path, wraps(plan)(handler), is_change=True, scopes=scopes))
+            is_change = method == "POST" or not is_view
+            section.routes.append(PageRoute(method, path, wraps(plan)(handler), is_change=is_change, scopes=scopes))
         return plan
 
     return register

@@ -35,10 +35,12 @@ def without_region(path: str) -> str:
     return "/" + path[found.end() :].removeprefix("/") if found else path
 
 
-def html_in(region: str, html: str, hides: Callable[[str], object] | None = None) -> str:
-    """Applies `path_in` to all links, forms and fragments of a rendered template. `hides` selects some by their URL."""
+def html_in(region: str, html: str, hides: Callable[[str, str], bool] | None = None) -> str:
+    """Applies `path_in` to all links, forms and fragments of a page. `hides` selects some by their method and URL."""
 
     def placed(found: re.Match[str]) -> str:
-        return (" hidden" if hides is not None and hides(found[2]) else "") + found[1] + path_in(region, found[2])
+        is_post = html.endswith('method="post"', 0, found.start())
+        is_hidden = hides is not None and hides("POST" if is_post else "GET", found[2])
+        return (" hidden" if is_hidden else "") + found[1] + path_in(region, found[2])
 
     return _URL_ATTRIBUTE.sub(placed, html)

@@ -107,7 +107,7 @@ def test_an_auditor_reads_every_page_of_an_account_and_is_offered_no_change(full
     browser = full.log_in(Credentials(key.access_key_id, key.secret_access_key))
     listed = browser.get("/").follow("Accounts").follow(full.operator.id)
     place = listed.follow("Read this account").response.url.path.rstrip("/")
-    shown = set()
+    shown, visited = set(), set()
     for view in crawl(browser, write=False, place=place):
         if view.response.url.path.startswith(place) and "html" in view.response.headers["content-type"]:
             assert view.status not in (403, 500), view
@@ -115,8 +115,22 @@ def test_an_auditor_reads_every_page_of_an_account_and_is_offered_no_change(full
                 view
             )
             assert all("--account " in command for command in view.commands), view
+            forms = [form for form in view.dom.all("form", method="post") if "hidden" not in form.attributes]
+            assert {form.attributes["action"].rpartition("/")[2] for form in forms} <= {
+                "logout",
+                "region",
+                "try",
+                "explain",
+            }, view
+            visited.add(route_of("GET", view.path)[1])
             shown |= {view.path.split("/")[1]} if MARK in view.response.text else set()
     assert shown >= {"keys", "audit", "key-stores", "identities"}
+    assert visited >= {
+        "/keys/{key_id}/policy",
+        "/keys/{key_id}/grants",
+        "/identities/{kind}",
+        "/identities/{kind}/{name}",
+    }
     assert browser.post(f"{place}/keys/new").status == 403
     assert full.log_in(full.new_account().root).get(f"{place}/keys").status == 404
 

@@ -220,7 +220,7 @@ async def show_policy(page: Page) -> Response:
     return page.render("access/policy.html", failure=current.failure, change=None, **values)
 
 
-@change(SECTION, "/keys/{key_id}/policy", form=show_policy)
+@change(SECTION, "/keys/{key_id}/policy", form=show_policy, is_view=True)
 async def edit_policy(page: Page) -> Change:
     """The review is the editor with a preview."""
     key_id, text = page.path["key_id"], page.form.raw("policy")

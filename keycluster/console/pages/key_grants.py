@@ -57,7 +57,7 @@ async def grants(page: Page) -> Response:
     )
 
 
-@change(SECTION, "/keys/{key_id}/grants", form=grants)
+@change(SECTION, "/keys/{key_id}/grants", form=grants, is_view=True)
 async def create_grant(page: Page) -> Change:
     key, form = page.path["key_id"], page.form
     operations = list(dict.fromkeys(form.all("operation")))
