@@ -73,11 +73,10 @@ def test_no_action_or_result_is_out_of_view(site, tab):
     tab.context.add_cookies(
         [{"name": name, "value": value, "url": site.url} for name, value in browser.http.cookies.items()]
     )
-    hidden = []
+    pages["/audit/by-caller"], hidden = ((), f"/audit?view=callers&key={key}"), []
     for route, (_, url) in pages.items():
-        if not route.startswith(("/audit", "/usage")):
-            assert tab.page.goto(url).ok, url
-            hidden += tab.out_of_view("long" + re.sub(r"\W+", "-", route).rstrip("-"))
+        assert tab.page.goto(url).ok, url
+        hidden += tab.out_of_view("long" + re.sub(r"\W+", "-", route).rstrip("-"))
     assert len(pages) > 40
     assert not hidden, "\n".join(hidden)
 
