@@ -11,7 +11,7 @@ import sys
 import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 from keycluster.client import system
@@ -60,11 +60,10 @@ class LoopThread:
         self._posted: deque[Callable[[], object]] = deque()
         # Not the loop's own wake-up socket: under gevent, the loop must be created in its thread, which is later.
         self._wake_receiver, self._wake_sender = socket.socketpair()
-        ends = self._wake_receiver, self._wake_sender
-        for end in ends:
-            end.setblocking(False)
-        # Not earlier, or `post` could hit a reused descriptor.
-        self._close_ends = weakref.finalize(self, lambda: [end.close() for end in ends])
+        ends = ExitStack()
+        for end in (self._wake_receiver, self._wake_sender):
+            ends.enter_context(end).setblocking(False)
+        self._close_ends = weakref.finalize(self, ends.close)  # Not earlier, or `post` could hit a reused descriptor.
         self._close_ends.atexit = False  # An `atexit` handler may still make calls.
 
     @property

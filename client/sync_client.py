@@ -124,14 +124,14 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
         """Closes this process's connections. Calls in flight and later calls raise `ClientClosed`. Idempotent."""
         self._runner.close()
 
-    def at(self, node: str) -> SyncRegionOperations:
-        """Returns the same operations, sent only to this node. Raises ValueError if the region has no such node."""
+    def at(self, node: str, *, fails_over: bool = False) -> SyncRegionOperations:
+        """Returns the same operations, sent to this node. See `KeyClient.at`."""
 
         async def check(client: KeyClient) -> None:
-            client.at(node)
+            client.at(node, fails_over=fails_over)
 
         self._runner.run(check)
-        return SyncRegionOperations(self._runner, lambda client: client.at(node))
+        return SyncRegionOperations(self._runner, lambda client: client.at(node, fails_over=fails_over))
 
     def for_account(self, account: str) -> SyncRegionOperations:
         """Returns the same operations, which read the account with this id. See `KeyClient.for_account`."""

@@ -1,6 +1,7 @@
 """The Audit and Usage pages."""
 
 import json
+import time
 from datetime import UTC, datetime
 from urllib.parse import parse_qs, urlsplit
 
@@ -71,6 +72,7 @@ def test_why_names_the_statement_of_the_time_although_the_call_is_allowed_now(si
     key = account.client.create_key(policy=policy(everybody, deny("kms:Encrypt", "*", Sid="Frozen"))).key_metadata.arn
     with pytest.raises(errors.AccessDeniedException):
         account.client.encrypt(key_id=key, plaintext=b"x")
+    time.sleep(1.1)  # A record's time has whole seconds.
     account.client.put_key_policy(key_id=key, policy=policy(everybody))
     delivered(site.operator.client, account.client, operation="PutKeyPolicy")
     why = site.log_in(account.root).get("/audit", result="AccessDenied").follow("Why?")

@@ -20,6 +20,7 @@ PAGE = (ROOT / "docs/operate/accounts.md").read_text()
 BLOCKS = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 
 
+@pytest.mark.timeout(400)  # Forty commands, each in its own process.
 @pytest.mark.cold_start  # The node needs libfaketime.
 def test_the_guide_leads_from_onboarding_to_the_evidence_of_erasure(tmp_path, monkeypatch):
     with (

@@ -62,7 +62,7 @@ DECLARATIONS: Final = (
         sent_by=SentBy.OPERATOR,
         grows=False,
         cost=size_only,
-        recorded={"policy": lambda body: body.policy},
+        recorded={"policy": lambda body: body.policy or ""},
         resources=(),
         details=no_details,
         restore=AfterRestore(
@@ -84,7 +84,7 @@ DECLARATIONS: Final = (
         grows=False,
         cost=size_only,
         recorded={"key_id": lambda body: body.key_id},
-        resources=(),
+        resources=("key_id",),
         details=no_details,
         restore=AfterRestore(
             Effect.BOTH, has_steps=True, advice="the replay only narrows the key's policy: reset it again"

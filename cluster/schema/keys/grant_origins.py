@@ -48,7 +48,7 @@ DECLARATIONS: Final = (
         grows=False,
         cost=size_only,
         recorded={"access_key_id": lambda body: body.access_key_id, "key_id": lambda body: body.key_id},
-        resources=(),
+        resources=("key_id",),
         details=no_details,
         restore=AfterRestore(Effect.REVOKES, has_steps=True),
     ),

@@ -5,6 +5,7 @@ generates for each attempt. Descriptions are stored and signed, so they change o
 """
 
 import json
+import re
 from collections.abc import Callable
 from hashlib import sha256
 from typing import Any, Final
@@ -76,6 +77,11 @@ def _account(account: AccountId, state: StateReader) -> str:
         return f"the new account {account}"
     name = load_account(state, account).name
     return f"the existing account {account}" + (f" ({_quoted(name)})" if name else "")
+
+
+def in_version_6(description: str) -> str:
+    """Returns the wording of a request that was opened before `_account` said more, and may still be open."""
+    return re.sub(r'(?<=the root of )the (?:new|existing) (account [0-9]{12})(?: \("[^"]*"\))?$', r"\1", description)
 
 
 def _scoped_access_key(body: CreateScopedAccessKey, _: StateReader) -> str:

@@ -29,7 +29,7 @@ from keycluster.cluster.schema.region.custody import (
     summary_of,
 )
 from keycluster.cluster.schema.replay.revocations import ReplayRevocation
-from keycluster.cluster.state_machine.custody.descriptions import describe
+from keycluster.cluster.state_machine.custody.descriptions import describe, in_version_6
 from keycluster.cluster.state_machine.region.custody import check_new_quorum, moment_of
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import SECOND
@@ -129,7 +129,8 @@ def _request_for(
     state, region, now = transition.state, transition.region, moment_of(transition)
     requests = load_requests(state)
     for row, request in requests.items():
-        if request.is_open(now) and (request.description, request.params_hash) == (statement, params_hash):
+        is_same = request.params_hash == params_hash and request.description in (statement, in_version_6(statement))
+        if is_same and request.is_open(now):
             return row, request
     if len(statement) > DESCRIPTION_CHARACTERS_MAX:  # C3: a shortened description could hide a part of the command.
         raise ValidationException(f"The command's description exceeds {DESCRIPTION_CHARACTERS_MAX:,} characters")

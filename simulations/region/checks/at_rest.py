@@ -7,6 +7,7 @@ from typing import Final
 
 import trio
 
+from keycluster.cluster.environment import LookupLimits
 from keycluster.node.audit.delivery import FILES_AT_ONCE
 from keycluster.node.processes.supervised import ServerState
 from keycluster.simulations.region.environment.process import process_of
@@ -24,6 +25,7 @@ ONE_AN_HSM: Final = ("MemberLink.run", "HsmLink.read", "PeerConnections._keep")
 """Tasks that a node runs once per HSM while a custom key store is connected."""
 ONE_A_SERVER: Final = ("ServerPool._keep", "link.Link.run", "SimChildren._live", "Process._kill_when_cancelled")
 """Tasks that a node runs once per request server in another process."""
+ONE_A_REPORT: Final = "TrailLookup._run_reports"
 ONE_AN_ACTOR: Final = "Supervisor._supervise"
 DELIVERING: Final = (".<locals>.store_some", ".<locals>.deliver_chains", ".<locals>.give_up_when_behind")
 """Tasks that pack and store audit files concurrently. A hanging object store keeps them alive for longer than
@@ -90,6 +92,8 @@ def _beyond_idle(tasks: Mapping[str, int], processes: int, hsms: int) -> dict[st
             usual = hsms
         if name.endswith(ONE_A_SERVER):
             usual = max(1, servers)
+        if name.endswith(ONE_A_REPORT):
+            usual = LookupLimits().reports
         if name.endswith(DELIVERING):
             usual = FILES_AT_ONCE * (1 + servers)
         if count > usual:

@@ -38,6 +38,7 @@ REGION_WIDE = {
     "RenewAuthorities",
     "RevokeJoinToken",
     "RotateDomainKey",
+    "SetGuardrail",
     "SetPublicAddress",
     "SetQuorum",
     "SetRecoveryKey",
@@ -76,7 +77,7 @@ def test_every_custody_operation_has_a_command():
 def test_the_tenant_gets_a_copy(node, operator, name):
     request = CALLS[name](Scene(node)).request
     call = node.call(operator, name, **request)
-    tenant = call.response.get("Account") or request.get("Account", OWNER)
+    tenant = call.response.get("Account") or request.get("Account") or request.get("Accounts", [OWNER])[0]
     for records in (call.records, call.from_journal):
         assert records.keys() == {THIRD, tenant} | ({REGION_TRAIL} if name in CUSTODY_EVENTS else set())
         assert records[tenant]["sharedEventID"] == records[THIRD]["sharedEventID"] == records[THIRD]["eventID"]

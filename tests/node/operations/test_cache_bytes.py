@@ -105,6 +105,7 @@ def test_a_decision_without_conditions_is_small() -> None:
 
     def decide_all() -> None:
         assert all(region.may(user, request) for user in users for request in requests)
+        region.context.view.reads.clear()
 
     decide_all()  # Fills the other caches.
     region.context.authoriser.forget_decisions()

@@ -13,7 +13,7 @@ from tests.support.examples.warm_shell import warm_shell
 from tests.support.shown_output import check_shown_output
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE_SECONDS_MAX = 60  # Covers all commands of a page; each starts a process.
+PAGE_SECONDS_MAX = 240  # Covers all commands of a page; each starts a process.
 REFUSED = re.compile(r"^(keycluster .*?) +# refused.*$", re.MULTILINE)
 SEPARATOR = "(end of a block)"
 

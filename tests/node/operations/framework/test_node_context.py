@@ -396,5 +396,5 @@ def test_a_key_that_is_not_cached_is_read_once(monkeypatch) -> None:
     get = region.context.view.get
     monkeypatch.setattr(region.context.view, "get", lambda table, row: tables.append(table) or get(table, row))
     region.ask("Encrypt", key_id=key, plaintext=b"x")
-    others = (Table.REGION, Table.SUSPENSIONS)  # Their rows are cached for all keys.
+    others = (Table.REGION, Table.SUSPENSIONS)
     assert [table for table in tables if table not in others] == [Table.ACCOUNT_KEYS, Table.KEYS]

@@ -74,8 +74,14 @@ def test_file_that_is_never_announced_is_found(announces: bool, monkeypatch: pyt
 
 
 @pytest.mark.slow
-def test_file_that_is_announced_after_a_hanging_request_and_a_backoff_is_no_finding() -> None:
+def test_file_that_is_announced_after_a_hanging_request_and_a_backoff_is_no_finding(monkeypatch) -> None:
     """The file is in the store when the outage ends, but its node learns that only from its next attempt."""
+
+    async def none_late(*_):  # This read would hang before the upload.
+        return []
+
+    template_of(SHAPE, THIS_RELEASE)  # The cached template must come from the real code.
+    monkeypatch.setattr("keycluster.node.audit.delivery.late_among", none_late)
 
     async def body(region: SimRegion) -> None:
         store = region.objects

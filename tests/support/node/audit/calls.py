@@ -104,8 +104,8 @@ def _organisation_account(scene: Scene) -> Prepared:
 
 
 def _reset_key_policy(scene: Scene) -> Prepared:
-    key = scene.ask("CreateKey")["KeyMetadata"]["Arn"]
-    return Prepared({"KeyId": key}, (key,))
+    key = scene.ask("CreateKey")["KeyMetadata"]
+    return Prepared({"KeyId": key["KeyId"]}, (key["Arn"],))
 
 
 def _revoke_grants_made_by(scene: Scene) -> Prepared:
