@@ -103,6 +103,11 @@ def _organisation_account(scene: Scene) -> Prepared:
     return Prepared({"Account": OWNER})
 
 
+def _resume_accounts(scene: Scene) -> Prepared:
+    scene.operate("SuspendAccount", Account=(account := scene.account()))
+    return Prepared({"Accounts": [account]})
+
+
 def _reset_key_policy(scene: Scene) -> Prepared:
     key = scene.ask("CreateKey")["KeyMetadata"]
     return Prepared({"KeyId": key["KeyId"]}, (key["Arn"],))
@@ -378,7 +383,7 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "ListAccounts": _fixed(),
     "ListAccountDependents": _fixed(Account=OWNER),
     "SuspendAccount": lambda scene: Prepared({"Account": scene.account()}),
-    "ResumeAccounts": lambda scene: Prepared({"Accounts": [scene.account()]}),
+    "ResumeAccounts": _resume_accounts,
     "CloseAccount": lambda scene: Prepared({"Account": scene.account()}),
     "GetGuardrail": _fixed(),
     "SetGuardrail": _fixed(Policy=""),
