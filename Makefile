@@ -1,4 +1,4 @@
-# make demo, make test and make sim install what they need on first use. They need Python 3.11 or newer and a compiler.
+# make demo, make test and make sim install what they need on first use. They need Python 3.15 or newer and a compiler.
 # make help lists the targets that have a ## comment.
 
 PYTHON ?= python3
@@ -140,9 +140,9 @@ api: $(INSTALLED) ## regenerate types, client methods and reference pages
 # Installs the pinned packages, checked by their hashes, then this checkout itself, editable and without dependencies.
 $(INSTALLED): requirements.lock pyproject.toml
 	@# An existing venv keeps its interpreter. To change that, remove the venv.
-	@# The python3 that comes with macOS is too old, which pip would report as missing packages.
-	@test -x $(BIN)/pip || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "Python 3.11 or newer is needed. Name it, as in: make demo PYTHON=python3.13" >&2; exit 1; }
+	@# A system's own python3 may be too old, which pip would report as missing packages.
+	@test -x $(BIN)/pip || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
+		{ echo "Python 3.15 or newer is needed. Name it, as in: make demo PYTHON=python3.15" >&2; exit 1; }
 	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes --requirement requirements.lock
 	@# Setuptools warns at length that a folder named like the package hides it. Here that is the package.

@@ -5,7 +5,7 @@ from typing import Final
 import anyio
 import msgspec
 
-from keycluster.client.calls import Operation, R
+from keycluster.client.calls import Operation
 from keycluster.client.errors import AccessDeniedException
 from keycluster.client.operations import Operations
 from keycluster.client.related_keys import is_alias
@@ -17,12 +17,12 @@ PERMISSIONS_TEXT: Final = (
 )
 
 
-def needs_lookup(operation: Operation[R], request: Shape) -> bool:
+def needs_lookup[R](operation: Operation[R], request: Shape) -> bool:
     key = getattr(request, operation.id_field)
     return isinstance(key, str) and is_alias(key)
 
 
-async def call_with_alias(client: Operations, operation: Operation[R], request: Shape, timeout: float) -> R:
+async def call_with_alias[R](client: Operations, operation: Operation[R], request: Shape, timeout: float) -> R:
     """Looks the alias up once, so that all attempts act on the same key. `timeout` covers both steps."""
     deadline = anyio.current_time() + timeout
     arn = await resolve_alias(client, getattr(request, operation.id_field), timeout=timeout)

@@ -15,7 +15,7 @@ import sys
 import weakref
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from functools import partial
-from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar
+from typing import Any, Final, NoReturn
 
 from keycluster.client import system
 from keycluster.client.bulk import Arguments, ItemReader, Workers
@@ -27,10 +27,6 @@ from keycluster.client.loop_thread import LoopThread
 from keycluster.client.pagination import blocking_pages
 from keycluster.host.dialling import threads
 from keycluster.host.dialling.clock import monotonic
-
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
 
 WAKE_SECONDS: Final = 0.1
 """The interval at which a waiting caller checks the thread and its deadline, and on Windows notices Ctrl-C."""
@@ -63,7 +59,7 @@ class BlockingCall:
     def progress(self, callback: Progress | None) -> Progress | None:
         return None if callback is None else lambda count: self._inbox.put(lambda: callback(count))
 
-    def run(
+    def run[R](
         self, thread: LoopThread, function: Callable[[KeyClient], Awaitable[R]], seconds: float, *, is_one_request: bool
     ) -> R:
         """Blocks until `function` is done. If the wait fails or is interrupted, for example by Ctrl-C, cancels it.
@@ -136,7 +132,7 @@ class BlockingCall:
         if self._task is not None:
             self._task.cancel()
 
-    async def in_calling_thread(self, work: Callable[[], R]) -> R:
+    async def in_calling_thread[R](self, work: Callable[[], R]) -> R:
         """Runs `work` in the thread that called the blocking method, and returns its result.
 
         If `work` raises, the blocking method raises that exception and this call is cancelled.
@@ -179,7 +175,7 @@ class BlockingRunner:
         # Not at exit: the application's own exit handlers may still make calls.
         weakref.finalize(self, _stop_all, self._threads).atexit = False
 
-    def request(self, function: Callable[[KeyClient], Awaitable[R]], timeout: float | None) -> R:
+    def request[R](self, function: Callable[[KeyClient], Awaitable[R]], timeout: float | None) -> R:
         """Runs one operation, within `timeout` or else the client's."""
         thread, seconds = self.acquire(), self._timeout if timeout is None else timeout
         try:
@@ -187,7 +183,7 @@ class BlockingRunner:
         finally:
             self._release(thread)
 
-    def run(self, function: Callable[[KeyClient], Awaitable[R]], call: BlockingCall | None = None) -> R:
+    def run[R](self, function: Callable[[KeyClient], Awaitable[R]], call: BlockingCall | None = None) -> R:
         """Runs a function that makes any number of requests, each with its own timeout."""
         thread = self.acquire()
         try:
@@ -195,7 +191,7 @@ class BlockingRunner:
         finally:
             self._release(thread)
 
-    def map(
+    def map[R](
         self, new_workers: Callable[[KeyClient], Workers[R]], reader: ItemReader, items: Iterator[Arguments]
     ) -> Iterator[R | Exception]:
         """The blocking counterpart of `bulk.AsyncResults`."""
@@ -275,16 +271,16 @@ def _stop_all(started: dict[Hashable, LoopThread]) -> list[LoopThread]:
     return stopping
 
 
-class BlockingMethods(Generic[T]):
+class BlockingMethods[T]:
     """The base of the generated blocking classes. `select` picks the async object whose methods they mirror."""
 
     def __init__(self, runner: BlockingRunner, select: Callable[[KeyClient], T]) -> None:
         self._runner = runner
         self._select = select
 
-    def paginate(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
+    def paginate[**P, R](self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
         """Like `KeyClient.paginate`, blocking: `for page in client.paginate(client.list_keys)`."""
         return blocking_pages(partial(method, *args, **kwargs))
 
-    def _run(self, function: Callable[[T], Awaitable[R]], timeout: float | None) -> R:
+    def _run[R](self, function: Callable[[T], Awaitable[R]], timeout: float | None) -> R:
         return self._runner.request(lambda client: function(self._select(client)), timeout)

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from numbers import Number
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import anyio.lowlevel
 
@@ -18,7 +18,6 @@ from keycluster.client.errors import ClientClosed
 from keycluster.client.region import Region
 from keycluster.client.runtime import Event, current_runtime
 
-R = TypeVar("R")
 Arguments = Mapping[str, Any]
 
 CONCURRENCY: Final = 512
@@ -118,7 +117,7 @@ class _Chunk:
         self.done = done
 
 
-class Workers(Generic[R]):
+class Workers[R]:
     """Makes the calls in the client's background tasks, which end when no call is waiting or the client closes."""
 
     def __init__(self, method: Callable[..., Awaitable[R]], region: Region, concurrency: int) -> None:
@@ -175,7 +174,7 @@ class Workers(Generic[R]):
             chunk.done.set()
 
 
-class AsyncResults(AsyncIterator[R | Exception]):
+class AsyncResults[R](AsyncIterator[R | Exception]):
     """Not an async generator, which a caller who leaves the loop early would have to close."""
 
     def __init__(

@@ -3,20 +3,16 @@
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 import msgspec
 
 from keycluster.client.pagination import AsyncPages
 from keycluster.cluster.wire.operations import Shape
 
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class Operation(Generic[R]):
+class Operation[R]:
     """An operation's name, its response decoder, and whether it is a write."""
 
     name: str
@@ -27,12 +23,12 @@ class Operation(Generic[R]):
     """The request field, if any, in which a node accepts a key's id or ARN, but no alias."""
 
 
-def reading(name: str, response: type[R], id_field: str = "") -> Operation[R]:
+def reading[R](name: str, response: type[R], id_field: str = "") -> Operation[R]:
     """Declares an operation that doesn't modify the region's state."""
     return Operation(name, msgspec.msgpack.Decoder(response), is_change=False, id_field=id_field)
 
 
-def changing(name: str, response: type[R], id_field: str = "") -> Operation[R]:
+def changing[R](name: str, response: type[R], id_field: str = "") -> Operation[R]:
     """Declares a write operation."""
     return Operation(name, msgspec.msgpack.Decoder(response), is_change=True, id_field=id_field)
 
@@ -40,7 +36,9 @@ def changing(name: str, response: type[R], id_field: str = "") -> Operation[R]:
 class Calls:
     """The base class of the generated methods. A subclass routes each call to a node."""
 
-    def paginate(self, method: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[R]:
+    def paginate[**P, R](
+        self, method: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncIterator[R]:
         """Iterates over a list operation's responses: `async for page in client.paginate(client.list_keys)`.
 
         The other arguments go to every call of `method`, so `limit` and `timeout` apply to each page. A page is fetched
@@ -48,7 +46,7 @@ class Calls:
         """
         return AsyncPages(partial(method, *args, **kwargs))
 
-    def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
+    def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         raise NotImplementedError
 
     def _claim(self) -> bytes:
@@ -62,7 +60,7 @@ class ServiceCalls(Calls):
     def __init__(self, client: Calls) -> None:
         self._client = client
 
-    def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
+    def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         return self._client._call(operation, request, timeout)
 
 
@@ -77,7 +75,7 @@ def to_bytes(name: str, given: Any) -> bytes:
         raise TypeError(f"{name} must be bytes, not str: encode the text, or decode it if it is Base64")
     try:
         view = memoryview(given)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TypeError(f"{name} must be bytes, not {type(given).__name__}") from None
     with view:
         if "O" in "".join(view.format.split(":")[::2]):  # A structure's field names stand between colons.
@@ -85,19 +83,19 @@ def to_bytes(name: str, given: Any) -> bytes:
         return view.tobytes()
 
 
-def binary(name: str, given: T) -> T | bytes:
+def binary[T](name: str, given: T) -> T | bytes:
     """Like `to_bytes`, for an argument that may be None."""
     return given if given is None or type(given) is bytes else to_bytes(name, given)
 
 
-def members(given: Sequence[T] | None) -> tuple[T, ...] | None:
+def members[T](given: Sequence[T] | None) -> tuple[T, ...] | None:
     """Converts an optional list argument to a tuple. Raises TypeError for a string or bytes."""
     if given is None:
         return None
     return listed(given)
 
 
-def listed(given: Sequence[T]) -> tuple[T, ...]:
+def listed[T](given: Sequence[T]) -> tuple[T, ...]:
     """Converts a required list argument to a tuple. Raises TypeError for a string or bytes."""
     if isinstance(given, str | bytes):
         raise TypeError(f"expected a list, got {given!r}")

@@ -17,7 +17,7 @@ from contextvars import copy_context
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self
 
 from keycluster.client.errors import CredentialsUnavailable, KmsError, NodesUnreachable
 from keycluster.client.redaction import SecretText, hides_locals
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from keycluster.client.sts import StsOperations
     from keycluster.cluster.wire import sts as wire
 
-T = TypeVar("T")
 
 SESSION_SECONDS: Final = 3_600
 RENEWED_SHARE: Final = 2 / 3
@@ -56,11 +55,11 @@ class Credentials:
     secret_access_key: str
 
     @classmethod
-    def from_provider(cls, provider: "CredentialProvider") -> Self:
+    def from_provider(cls, provider: CredentialProvider) -> Self:
         """Returns a placeholder with empty fields, for `Endpoints`. A client gets its access keys from the provider."""
         return cls("", "").renewed_by(provider)
 
-    def renewed_by(self, provider: "CredentialProvider") -> Self:
+    def renewed_by(self, provider: CredentialProvider) -> Self:
         """Returns this access key, which a client uses until the provider has another."""
         renewed = type(self)(self.access_key_id, self.secret_access_key)
         # Not a field: `dataclasses.replace` must drop it, or an explicit access key would give way to the provider's.
@@ -68,12 +67,12 @@ class Credentials:
         return renewed
 
     @property
-    def provider(self) -> "CredentialProvider | None":
+    def provider(self) -> CredentialProvider | None:
         """The source of this access key's successors, or None if it is never renewed."""
         return None if self._following is None else self._following.provider
 
     @property
-    def _following(self) -> "Following | None":
+    def _following(self) -> Following | None:
         return vars(self).get("_following")
 
     def __repr__(self) -> str:
@@ -103,11 +102,11 @@ class CredentialProvider(ABC):
         for that access key, or for a caller without one. Raises `CredentialsUnavailable`.
         """
 
-    async def _reload(self) -> "Source":
+    async def _reload(self) -> Source:
         """Returns this provider with its endpoints file replaced by the source that the file describes now."""
         return self
 
-    def _as_first_read(self) -> "Source | None":
+    def _as_first_read(self) -> Source | None:
         """Like `_reload`, with the file as `read_endpoints` saw it. Returns None if nothing has read it."""
         return self
 
@@ -225,7 +224,7 @@ class WebIdentity(CredentialProvider):
     def _read_token(self) -> str:
         try:
             token = read_text(read_file(self.token_file, TOKEN_FILE_BYTES_MAX)).strip()
-        except (ValueError, FileTooLong):
+        except ValueError, FileTooLong:
             token = ""
         except OSError as error:
             raise CredentialsUnavailable(f"the token file {self.token_file} can't be read: {error.strerror}") from None
@@ -272,7 +271,7 @@ class BotocoreChain(CredentialProvider):
         return FetchedCredentials(Credentials(key.access_key, key.secret_key), seconds)
 
 
-async def in_thread(work: Callable[[], T]) -> T:
+async def in_thread[T](work: Callable[[], T]) -> T:
     """Runs blocking work off the event loop. If the caller is cancelled, the thread finishes on its own.
 
     On asyncio, anyio's threads would keep the process from exiting while the work hangs. Polling works on every event
@@ -296,7 +295,7 @@ async def in_thread(work: Callable[[], T]) -> T:
     return result.result()
 
 
-def _session(given: "wire.Credentials", seconds: int) -> FetchedCredentials:
+def _session(given: wire.Credentials, seconds: int) -> FetchedCredentials:
     """Counts from the duration and not from the expiry, so this machine's date doesn't matter."""
     return FetchedCredentials(Credentials(given.access_key_id, given.secret_access_key), seconds * RENEWED_SHARE)
 
@@ -314,6 +313,6 @@ def _names_session(token: str) -> bool:
     """Whether an unverified token has the claim that names its session."""
     try:
         claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return isinstance(claims, dict) and bool(claims.get(_SESSION_NAME_CLAIM))

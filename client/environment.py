@@ -66,7 +66,7 @@ class ClientEnvironment:
     """Returns the request id that makes a write idempotent. Called once per write, in the caller's task."""
     new_jitter: Callable[[], random.Random]
     """Returns a generator for backoff and node selection. Not for secrets."""
-    new_signing_key: Callable[[], "ec.EllipticCurvePrivateKey"]
+    new_signing_key: Callable[[], ec.EllipticCurvePrivateKey]
     """Generates a P-384 key for signing one message."""
     machine_seconds: Callable[[], float]
     """Reads a clock that counts while the machine is suspended, which the event loop's clock may not."""
@@ -76,7 +76,7 @@ def _connect_by(ca_file: str) -> Connect:
     return partial(SecureStream.connect, context=client_context(ca_file))
 
 
-def _new_signing_key() -> "ec.EllipticCurvePrivateKey":
+def _new_signing_key() -> ec.EllipticCurvePrivateKey:
     from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415  # Only envelope encryption needs it.
 
     return ec.generate_private_key(ec.SECP384R1())

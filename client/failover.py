@@ -18,13 +18,13 @@ import re
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 import msgspec
 
 from keycluster.client import errors
-from keycluster.client.calls import Operation, R, reading
+from keycluster.client.calls import Operation, reading
 from keycluster.client.envelope.format import PUBLIC_KEY_NAME
 from keycluster.client.region import PAUSE_SECONDS_MAX, Region
 from keycluster.client.related_keys import in_region, is_alias, multi_region_id, multi_region_id_in, region_of
@@ -33,9 +33,6 @@ from keycluster.cluster.wire.errors import MAY_BE_LOST
 from keycluster.cluster.wire.nodes import ListNodesRequest, ListNodesResponse
 from keycluster.cluster.wire.operations import Shape
 from keycluster.cluster.wire.sts import GetCallerIdentityRequest, GetCallerIdentityResponse
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 PATIENCE_SECONDS: Final = 2.0
 """The time for which a call is retried in one region. It covers an election, and the expiry of a dead node's lease."""
@@ -131,7 +128,7 @@ class Failover:
         """Waits until one region serves. Raises the error of a refused login."""
         await self._route(_HEALTH_CHECK, _Call(_HEALTH_CHECK.name, GetCallerIdentityRequest(), {}), timeout)
 
-    async def call(self, operation: Operation[R], request: Shape, timeout: float) -> R:
+    async def call[R](self, operation: Operation[R], request: Shape, timeout: float) -> R:
         """Makes one call, within `timeout` seconds for all regions together."""
         keys = self._keys_of(operation.name, request)
         if keys is None:
@@ -155,7 +152,7 @@ class Failover:
             keys[name] = key
         return keys
 
-    async def _route(self, operation: Operation[R], call: _Call, timeout: float) -> R:
+    async def _route[R](self, operation: Operation[R], call: _Call, timeout: float) -> R:
         """Tries the regions in rounds until the deadline, so that a call also survives a short outage of all."""
         deadline = anyio.current_time() + timeout
         failures: dict[_RegionState, errors.KeyclusterError] = {}
@@ -201,7 +198,7 @@ class Failover:
             error.add_note(f"no failover: {limit}")
         return error
 
-    async def _attempt(self, state: _RegionState, operation: Operation[R], call: _Call, seconds: float) -> R:
+    async def _attempt[R](self, state: _RegionState, operation: Operation[R], call: _Call, seconds: float) -> R:
         named = {name: key for name in call.keys if (key := getattr(call.request, name)) is not None}
         local = {name: in_region(key, region=state.name) for name, key in named.items()}
         request = msgspec.structs.replace(call.request, **local)
@@ -309,7 +306,7 @@ class Failover:
         return any(other.name in (listed.may_be_behind or ()) for other in self._regions)
 
 
-def _remember(entries: dict[K, V], key: K, value: V) -> None:
+def _remember[K, V](entries: dict[K, V], key: K, value: V) -> None:
     entries.pop(key, None)
     entries[key] = value
     if len(entries) > REMEMBERED_MAX:

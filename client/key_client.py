@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from keycluster.client.aliases import call_with_alias, needs_lookup
 from keycluster.client.bulk import CONCURRENCY, AsyncResults, ItemReader, Workers, check_arguments
-from keycluster.client.calls import Calls, Operation, R
+from keycluster.client.calls import Calls, Operation
 from keycluster.client.credentials import CredentialProvider, Credentials
 from keycluster.client.endpoints import Endpoints, read_endpoints
 from keycluster.client.envelope.data_keys import DataKeyCache, DataKeyCacheLimits
@@ -58,13 +58,13 @@ class RegionOperations(Operations):
         """STS operations: the caller's identity and temporary credentials."""
 
     @cached_property
-    def iam(self) -> "IamOperations":
+    def iam(self) -> IamOperations:
         """IAM operations: users, roles and their policies."""
         from keycluster.client.iam import IamOperations
 
         return IamOperations(self)
 
-    def at(self, node: str, *, fails_over: bool = False) -> "RegionOperations":
+    def at(self, node: str, *, fails_over: bool = False) -> RegionOperations:
         """Returns the same operations, sent only to this node. With `fails_over`, others replace it if it fails.
 
         The result is valid while the client is open. Raises ValueError if the only node isn't one of the region's.
@@ -73,10 +73,10 @@ class RegionOperations(Operations):
             self._region.check_name(NodeId(node))
         return self._through(AtNode(NodeId(node), fails_over))
 
-    def _through(self, at: AtNode) -> "RegionOperations":
+    def _through(self, at: AtNode) -> RegionOperations:
         return RegionOperations(self._region, timeout=self._timeout, at=at)
 
-    def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
+    def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         seconds = self._timeout if timeout is None else _finite(timeout)
         if operation.id_field and needs_lookup(operation, request):
             return call_with_alias(self, operation, request, seconds)
@@ -98,7 +98,7 @@ class _AccountReads(RegionOperations):
     def _through(self, at: AtNode) -> RegionOperations:
         return _AccountReads(self._region, timeout=self._timeout, account=self._account, at=at)
 
-    def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
+    def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         if "/" not in operation.name:  # After an alias's lookup, the call comes here again.
             operation = replace(operation, name=f"{self._account}/{operation.name}")
         return super()._call(operation, request, timeout)
@@ -297,7 +297,7 @@ class KeyClient(RegionOperations):
         """
         return _AccountReads(self._region, timeout=self._timeout, account=account)
 
-    def map(
+    def map[R](
         self,
         method: Callable[..., Awaitable[R]],
         items: Iterable[Mapping[str, Any]] | AsyncIterable[Mapping[str, Any]],

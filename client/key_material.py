@@ -30,6 +30,8 @@ NEW_MATERIAL: Final = "NEW_KEY_MATERIAL"
 
 _TEXT: Final = re.compile(r"[ -~\t\n]+")
 _SAY_ENCODING: Final = "--encoding hex or base64 decodes it; --encoding raw uses its bytes, including any line ending"
+type _ReadKey = PrivateKeyTypes | serialization.SSHPrivateKeyTypes
+
 _UNREADABLE: Final = (ValueError, UnsupportedAlgorithm, InternalError)
 
 
@@ -136,7 +138,7 @@ def _decoded(text: str | None, encoding: str | None) -> bytes:
     raise BadMaterial(f"the file is not in {encoding}")
 
 
-def _from_pem(text: str) -> PrivateKeyTypes:
+def _from_pem(text: str) -> _ReadKey:
     if "PRIVATE KEY-----" not in text:
         raise BadMaterial("the file has no private key: a public key or a certificate can't be imported")
     is_ssh = "OPENSSH PRIVATE KEY" in text
@@ -171,14 +173,14 @@ def _encrypted() -> BadMaterial:
     return BadMaterial("the file's private key is encrypted with a passphrase", hint=hint)
 
 
-def _fitting(key: PrivateKeyTypes, spec: KeySpec) -> bytes:
+def _fitting(key: _ReadKey, spec: KeySpec) -> bytes:
     found = _spec_name(key)
     if found != spec.name:
         raise BadMaterial(f"the file's key is {found}, but this key's spec is {spec.name}")
     return pkcs8(key)
 
 
-def _spec_name(key: PrivateKeyTypes) -> str:
+def _spec_name(key: _ReadKey) -> str:
     if isinstance(key, rsa.RSAPrivateKey):
         return f"RSA_{key.key_size}"
     if isinstance(key, ec.EllipticCurvePrivateKey):

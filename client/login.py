@@ -1,7 +1,7 @@
 """The client's side of the login (security.md, 9): mutual authentication before any request is sent."""
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from keycluster.client.credentials import Credentials
 from keycluster.client.environment import Stream
@@ -32,7 +32,6 @@ from keycluster.cluster.wire.frames import (
     verify_proof,
 )
 
-T = TypeVar("T", Challenge, Welcome)
 NO_ACCESS_KEY: Final = Credentials(ANONYMOUS, "")
 """Its proofs need no secret, so only TLS authenticates the node."""
 Exchange = Callable[[ClientGreeting], Awaitable[ServerGreeting]]
@@ -107,7 +106,7 @@ async def _authenticate(
     return welcome
 
 
-def _expect(kind: type[T], message: ServerGreeting) -> T:
+def _expect[T: (Challenge, Welcome)](kind: type[T], message: ServerGreeting) -> T:
     if isinstance(message, Refused):
         raise RefusedAtLogIn(message)
     if not isinstance(message, kind):

@@ -24,7 +24,7 @@ STOP_SECONDS_MAX: Final = 2.0
 """The longest wait for the thread's end. Closing its connections takes up to half a second."""
 _WAKE_BYTES_MAX: Final = 4_096
 
-_unfinished: Final[set["LoopThread"]] = set()
+_unfinished: Final[set[LoopThread]] = set()
 """A forked child keeps its parent's entries alive, because their finalizers would use the parent's connections."""
 
 
@@ -46,7 +46,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
 class LoopThread:
     """Runs posted callbacks in order, once the client is open. Those that are left when it ends never run."""
 
-    def __init__(self, client: KeyClient, on_end: Callable[["LoopThread"], None]) -> None:
+    def __init__(self, client: KeyClient, on_end: Callable[[LoopThread], None]) -> None:
         self.client = client
         self._on_end = on_end
         self.failure: BaseException | None = None
@@ -108,7 +108,7 @@ class LoopThread:
 
     # On the event loop.
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -148,7 +148,7 @@ class NodePool:
         if self._is_retired:
             self.retire()
 
-    def for_credentials(self, credentials: Credentials) -> "NodePool":
+    def for_credentials(self, credentials: Credentials) -> NodePool:
         """Returns a pool with the same nodes in the same order, and no connections."""
         copies = {name: KnownNode(node.address) for name, node in self.by_name.items()}
         for name, node in self.by_name.items():

@@ -1,9 +1,7 @@
 """Iterates over the pages of a list operation, for `paginate` of both clients."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Final, TypeVar
-
-R = TypeVar("R")
+from typing import Final
 
 _CURSORS: Final = {
     "next_marker": "marker",
@@ -14,7 +12,7 @@ _CURSORS: Final = {
 """Maps the response field that continues a list to its request argument, as AWS's services name them."""
 
 
-class AsyncPages(AsyncIterator[R]):
+class AsyncPages[R](AsyncIterator[R]):
     """Not an async generator, which a caller who leaves the loop early would have to close."""
 
     def __init__(self, fetch: Callable[..., Awaitable[R]]) -> None:
@@ -29,7 +27,7 @@ class AsyncPages(AsyncIterator[R]):
         return page
 
 
-def blocking_pages(fetch: Callable[..., R]) -> Iterator[R]:
+def blocking_pages[R](fetch: Callable[..., R]) -> Iterator[R]:
     cursor: dict[str, str] | None = {}
     while cursor is not None:
         page = fetch(**cursor)

@@ -6,7 +6,7 @@ module reads the private attributes that its own backend reads.
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Generic, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Final, NoReturn, Self
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
@@ -29,15 +29,13 @@ MESSAGE_BYTES_MAX: Final = 4096
 _HASH_NAMES: Final = {"sha1": "SHA_1", "sha256": "SHA_256", "sha384": "SHA_384", "sha512": "SHA_512"}
 """AWS's names, by `cryptography`'s."""
 
-_Public = TypeVar("_Public")
 
-
-class _KmsKey(Generic[_Public]):
+class _KmsKey[Public]:
     def __init__(
         self,
         client: SyncOperations,
         key: GetPublicKeyResponse,
-        public_key: _Public,
+        public_key: Public,
         grant_tokens: Sequence[str] | None,
         timeout: float | None,
     ) -> None:
@@ -52,7 +50,7 @@ class _KmsKey(Generic[_Public]):
         """The key's ARN, even if it was loaded by an alias."""
         return self._key.key_id
 
-    def public_key(self) -> _Public:
+    def public_key(self) -> Public:
         return self._public_key
 
     def private_bytes(self, *_arguments: object, **_options: object) -> NoReturn:
@@ -94,7 +92,7 @@ class _KmsKey(Generic[_Public]):
             raise UnsupportedAlgorithm(f"{self.arn} supports {scheme} only with {choices}, not with {name}")
         return fitting[name]
 
-    def _sign_hashed(self, data: "Buffer", scheme: str, hashing: object) -> bytes:
+    def _sign_hashed(self, data: Buffer, scheme: str, hashing: object) -> bytes:
         """Hashes locally, even short data, so that a policy on kms:MessageType treats all sizes alike."""
         algorithm = self._algorithm(scheme, _hash_of(hashing), self._key.signing_algorithms)
         if isinstance(hashing, hashes.HashAlgorithm):
@@ -126,7 +124,7 @@ class KmsRSAPrivateKey(_KmsKey[rsa.RSAPublicKey], rsa.RSAPrivateKey):
         return self._public_key.key_size
 
     def sign(
-        self, data: "Buffer", padding: AsymmetricPadding, algorithm: Prehashed | hashes.HashAlgorithm | NoDigestInfo
+        self, data: Buffer, padding: AsymmetricPadding, algorithm: Prehashed | hashes.HashAlgorithm | NoDigestInfo
     ) -> bytes:
         self._require_usage(SIGN_VERIFY, "sign")
         if isinstance(padding, PKCS1v15):
@@ -178,7 +176,7 @@ class KmsEllipticCurvePrivateKey(_KmsKey[ec.EllipticCurvePublicKey], ec.Elliptic
     def key_size(self) -> int:
         return self._public_key.key_size
 
-    def sign(self, data: "Buffer", signature_algorithm: ec.EllipticCurveSignatureAlgorithm) -> bytes:
+    def sign(self, data: Buffer, signature_algorithm: ec.EllipticCurveSignatureAlgorithm) -> bytes:
         self._require_usage(SIGN_VERIFY, "sign")
         if not isinstance(signature_algorithm, ec.ECDSA):
             raise UnsupportedAlgorithm(f"pass ec.ECDSA(hash), not {type(signature_algorithm).__name__}")
@@ -202,7 +200,7 @@ class KmsEllipticCurvePrivateKey(_KmsKey[ec.EllipticCurvePublicKey], ec.Elliptic
 class KmsEd25519PrivateKey(_KmsKey[ed25519.Ed25519PublicKey], ed25519.Ed25519PrivateKey):
     """An `Ed25519PrivateKey` that signs messages of 1 to 4,096 bytes. `arn` names its KMS key."""
 
-    def sign(self, data: "Buffer") -> bytes:
+    def sign(self, data: Buffer) -> bytes:
         message = _view(data, "data")
         if not 0 < message.nbytes <= MESSAGE_BYTES_MAX:
             raise ValueError(
@@ -258,7 +256,7 @@ def _hash_of(hashing: object) -> object:
     return hashing._algorithm if isinstance(hashing, Prehashed) else hashing
 
 
-def _view(data: "Buffer", name: str) -> memoryview:
+def _view(data: Buffer, name: str) -> memoryview:
     """Like `to_bytes`, but doesn't copy plain bytes, which may be a large mapped file."""
     with suppress(TypeError, ValueError):
         view = memoryview(data)

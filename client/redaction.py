@@ -3,10 +3,6 @@
 from collections.abc import Callable
 from functools import wraps
 from traceback import clear_frames
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class SecretBytes(bytes):
@@ -29,7 +25,7 @@ class SecretText(str):
         return "<secret>"
 
 
-def hides_locals(function: Callable[P, T]) -> Callable[P, T]:
+def hides_locals[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Erases the local variables of a blocking function, and of its callees, from the exceptions that it raises."""
 
     @wraps(function)

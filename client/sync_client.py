@@ -9,7 +9,6 @@ from typing import Any, Self
 from keycluster.client import sync_operations
 from keycluster.client.blocking import BlockingRunner
 from keycluster.client.bulk import CONCURRENCY, ItemReader, Workers, check_arguments
-from keycluster.client.calls import R
 from keycluster.client.credentials import CredentialProvider, Credentials
 from keycluster.client.endpoints import Endpoints, read_endpoints
 from keycluster.client.envelope.data_keys import DataKeyCacheLimits
@@ -137,7 +136,7 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
         """Returns the same operations, which read the account with this id. See `KeyClient.for_account`."""
         return SyncRegionOperations(self._runner, lambda client: client.for_account(account))
 
-    def map(
+    def map[R](
         self,
         method: Callable[..., R],
         items: Iterable[Mapping[str, Any]],

@@ -42,7 +42,7 @@ class SecureStream:
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
 
     @classmethod
-    async def connect(cls, host: str, port: int, context: ssl.SSLContext) -> "SecureStream":
+    async def connect(cls, host: str, port: int, context: ssl.SSLContext) -> SecureStream:
         """Connects and completes the handshake. Raises `StreamBroken`, or `NodeNotTrusted` for a bad certificate."""
         try:
             raw = await _connect_tcp(host, port)

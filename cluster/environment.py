@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Protocol
 
 from keycluster.cluster.key_specs import KeySpec
 from keycluster.cluster.types import Instant, WallTime
@@ -21,7 +21,6 @@ from keycluster.cluster.types import Instant, WallTime
 if TYPE_CHECKING:
     from keycluster.cluster.crypto.key_pairs import PrivateKey, PublicKey
 
-T = TypeVar("T")
 
 NO_METADATA: Final[Mapping[str, str]] = MappingProxyType({})
 
@@ -75,11 +74,11 @@ class Entropy(Protocol):
         """
         ...
 
-    def sign(self, key: "PrivateKey", algorithm: str, message: bytes, message_type: str) -> bytes: ...
+    def sign(self, key: PrivateKey, algorithm: str, message: bytes, message_type: str) -> bytes: ...
 
-    def encrypt(self, key: "PublicKey", algorithm: str, plaintext: bytes) -> bytes: ...
+    def encrypt(self, key: PublicKey, algorithm: str, plaintext: bytes) -> bytes: ...
 
-    def encapsulate(self, key: "PublicKey") -> tuple[bytes, bytes]: ...
+    def encapsulate(self, key: PublicKey) -> tuple[bytes, bytes]: ...
 
     def wrap(self, plaintext: bytes, *, to: bytes, info: bytes) -> bytes:
         """Encrypts to the X25519 or hybrid public key `to` with HPKE (RFC 9180).
@@ -133,7 +132,7 @@ class Disk(Protocol):
         """The SQLite VFS to open databases with; None is SQLite's default."""
         ...
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Runs blocking `work` off the event loop. Waits for it to finish even when cancelled.
 
         Concurrent calls may run in any order.
@@ -337,11 +336,11 @@ class TlsIdentity:
 Trusted = bytes | tuple[bytes, ...]
 """One or several trusted CA certificates, in DER."""
 
-Renewable: TypeAlias = T | Callable[[], T]
+type Renewable[T] = T | Callable[[], T]
 """A value, or a function that returns the current one. A server evaluates it for each connection."""
 
 
-def present(value: Renewable[T]) -> T:
+def present[T](value: Renewable[T]) -> T:
     return value() if callable(value) else value
 
 
@@ -478,7 +477,7 @@ class Helpers(Protocol):
         """The number of helpers that can compute in parallel."""
         ...
 
-    async def compute(self, work: Callable[[], T]) -> T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         """Runs `work` in a thread, and waits for it to finish even when cancelled.
 
         Use this for work that releases the GIL, as most of `cryptography` does.
@@ -680,7 +679,7 @@ class Bucket:
     def __str__(self) -> str:
         return f"s3://{self.name}/{self.prefix}".removesuffix("/")
 
-    def below(self, name: str) -> "Bucket":
+    def below(self, name: str) -> Bucket:
         return Bucket(self.name, f"{self.prefix}/{name}".removeprefix("/"))
 
 

@@ -102,7 +102,6 @@ ARCHIVE: Final = Feature(4)
 DUPLICATE_NAME_ERROR: Final = Feature(4)
 MATERIAL_LENGTH_ERROR: Final = Feature(4)
 
-PORTABLE_ROLE_RESPONSES: Final = Feature(5)
 DIGEST_MAJORITY: Final = Feature(5)
 REQUIRED_SESSION_TERMS: Final = Feature(5)
 REQUIRED_ARCHIVE_ROW: Final = Feature(5)

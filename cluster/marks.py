@@ -16,7 +16,7 @@ from typing import Final
 
 EVERYWHERE: Final = ("core", "region")
 
-_all: dict[str, "Mark"] = {}
+_all: dict[str, Mark] = {}
 
 
 class Mark:

@@ -96,7 +96,7 @@ _MODULES = {
 }
 
 
-def __getattr__(name: str) -> "Any":
+def __getattr__(name: str) -> Any:
     from importlib import import_module  # noqa: PLC0415
 
     if name == "errors":

@@ -51,7 +51,7 @@ def _is_interrupt(error: BaseException | None) -> bool:
     )
 
 
-def _report_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
+def _report_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
     """Python would print a Ctrl-C that hits a finalizer or a weakref callback, and then ignore it."""
     if _is_interrupt(unraisable.exc_value):
         _exit_interrupted()

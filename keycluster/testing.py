@@ -92,7 +92,7 @@ class LocalRegion:
         }
 
     @contextmanager
-    def new_account(self) -> Iterator["LocalAccount"]:
+    def new_account(self) -> Iterator[LocalAccount]:
         """Creates an empty account with a random id. On exit, closes the boto3 clients that it has returned."""
         from keycluster.client.sync_client import SyncKeyClient  # noqa: PLC0415
 

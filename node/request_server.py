@@ -72,7 +72,7 @@ class ServerConfig(Struct, frozen=True, array_like=True):
     has_own_certificate: bool = False
 
     @classmethod
-    def of(cls, config: NodeConfig, *, processes: int) -> "ServerConfig":
+    def of(cls, config: NodeConfig, *, processes: int) -> ServerConfig:
         return cls(
             region=config.region,
             node=config.node,

@@ -26,7 +26,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import trio
 
@@ -39,8 +39,6 @@ _JULIAN_START_MS = 213_000_000_000_000  # A fixed date: SQLite needs a time, but
 ROTTEN_BYTES = 1_024
 ROOMY_BYTES = 1 << 40  # The free space that is reported if `bytes_max` isn't set.
 _numbers = count(1)
-
-T = TypeVar("T")
 
 
 class DiskGone(OSError):
@@ -110,7 +108,7 @@ class CrashDisk:
     def vfs(self) -> str | None:
         return self._vfses[-1].name
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Runs the work inline, so that only the scheduler determines the order of events.
 
         Like work in a thread, it isn't abandoned once started: a cancelled caller still waits for a slow disk. Raises
@@ -188,7 +186,7 @@ class CrashDisk:
         if file is not None and not file.unsynced:
             file.content[:] = file.durable
 
-    def hold_wal(self, database: Path) -> "_KeptWal":
+    def hold_wal(self, database: Path) -> _KeptWal:
         return _KeptWal()
 
     def free(self, folder: Path) -> int:
@@ -237,7 +235,7 @@ class CrashDisk:
 
         return unlock
 
-    def mount(self) -> "MountedDisk":
+    def mount(self) -> MountedDisk:
         """Returns a handle for one process, valid until the next crash or `unmount`."""
         return MountedDisk(self)
 
@@ -495,7 +493,7 @@ class MountedDisk:
         self._epoch = disk.epoch
         self.vfs = disk.vfs
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         return await self._live.run(work)
 
     def read(self, path: Path) -> bytes | None:
@@ -528,7 +526,7 @@ class MountedDisk:
     def evict(self, path: Path) -> None:
         self._live.evict(path)
 
-    def hold_wal(self, database: Path) -> "_KeptWal":
+    def hold_wal(self, database: Path) -> _KeptWal:
         return self._live.hold_wal(database)
 
     def free(self, folder: Path) -> int:

@@ -66,7 +66,7 @@ class RunSpec:
     """The directory with a checkout of the release that upgrades start from. If None, they start from the current code,
     limited to an older region version."""
 
-    def with_faults(self, faults: Iterable[Fault]) -> "RunSpec":
+    def with_faults(self, faults: Iterable[Fault]) -> RunSpec:
         return replace(self, faults=tuple(faults))
 
     def require_supported(self, supported: Iterable[FaultKind]) -> None:
@@ -139,7 +139,7 @@ def json_object(text: str) -> dict[str, Any]:
     """Parses a JSON object. Raises `SpecMalformed` for any other text."""
     try:
         value = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise SpecMalformed(f"{NO_REPLAY_FILE}: it isn't JSON") from None
     if not isinstance(value, dict):
         raise SpecMalformed(f"{NO_REPLAY_FILE}: it isn't a JSON object")

@@ -4,9 +4,7 @@ import re
 from argparse import ArgumentTypeError
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Self, TypeVar
-
-_Item = TypeVar("_Item")
+from typing import Self
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +22,6 @@ class Shard:
             raise ArgumentTypeError(f"expected N/COUNT with N from 1 to COUNT, as in 3/12, not {argument!r}")
         return cls(int(match[1]), int(match[2]))
 
-    def of(self, items: Sequence[_Item]) -> Sequence[_Item]:
+    def of[Item](self, items: Sequence[Item]) -> Sequence[Item]:
         """Returns this shard's items. Neighbours go to different shards, since they tend to take similar times."""
         return items[self.number - 1 :: self.count]

@@ -8,7 +8,7 @@ restarted node. Their remaining writes are discarded.
 
 import errno
 import random
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 from pathlib import Path
 from typing import Protocol
 
@@ -199,8 +199,8 @@ class _DatabaseFile(apsw.VFSFile):
     def xRead(self, amount: int, offset: int) -> bytes:  # noqa: N802
         return self._operations.read(amount, offset)
 
-    def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
-        self._operations.write(data, offset)
+    def xWrite(self, data: Buffer, offset: int) -> None:  # noqa: N802
+        self._operations.write(bytes(data), offset)
 
     def xTruncate(self, newsize: int) -> None:  # noqa: N802
         self._operations.truncate(newsize)

@@ -8,7 +8,7 @@ import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 TITLES: Final = {
     "kms": "AWS KMS's API, version 2014-11-01",
@@ -36,8 +36,6 @@ _WIDTH: Final = 120
 _NO_ERRORS: Final = "nothing"
 _UNBOUNDED: Final = "any"
 _UNBROKEN: Final = ":\N{NO-BREAK SPACE}"
-
-T = TypeVar("T")
 
 
 class Malformed(ValueError):
@@ -171,7 +169,7 @@ def _statements(text: str) -> Iterator[str]:
         yield re.sub(r"\n +", " ", statement)
 
 
-def _add(named: dict[str, T], name: str, value: T) -> None:
+def _add[T](named: dict[str, T], name: str, value: T) -> None:
     if name in named:
         raise Malformed(f"{name} is there twice")
     named[name] = value

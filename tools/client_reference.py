@@ -139,11 +139,11 @@ def _function(function: Function, title: str) -> Iterator[str]:
     arguments = function.args
     positional = [one for one in (*arguments.posonlyargs, *arguments.args) if one.arg not in ("self", "cls")]
     defaults = [None] * (len(positional) - len(arguments.defaults)) + arguments.defaults
-    lines = [*map(_parameter, positional, defaults)]
+    lines = [*map(_parameter, positional, defaults, strict=True)]
     if arguments.posonlyargs:
         lines.insert(len(lines) - len(arguments.args), "/")
     if arguments.kwonlyargs:
-        lines += ["*", *map(_parameter, arguments.kwonlyargs, arguments.kw_defaults)]
+        lines += ["*", *map(_parameter, arguments.kwonlyargs, arguments.kw_defaults, strict=True)]
     if arguments.kwarg:
         lines.append(f"**{_parameter(arguments.kwarg, None)}")
     listed = "".join(f"\n    {line}," for line in lines) + ("\n" if lines else "")

@@ -69,7 +69,7 @@ class DataKey:
     """The ARN of the KMS key that wraps it."""
     context: Mapping[str, str]
     """Its encryption context: the caller's pairs and, for signed messages, the public key."""
-    signing_key: "ec.EllipticCurvePrivateKey | None"
+    signing_key: ec.EllipticCurvePrivateKey | None
 
 
 @dataclass(slots=True)

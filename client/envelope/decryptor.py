@@ -74,7 +74,7 @@ class HeaderReader:
         *,
         frame_bytes_max: int = FRAME_BYTES_MAX_DEFAULT,
         unwritten: Mapping[str, str] = NOTHING_UNWRITTEN,
-    ) -> "BodyReader":
+    ) -> BodyReader:
         """Verifies the key commitment and the header, and returns a reader for the bytes after the header.
 
         `frame_bytes_max`: the longest frame, or unframed message, to accept. It bounds memory use.

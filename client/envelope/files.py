@@ -5,14 +5,12 @@ import io
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, Final, Literal, Protocol, TypeVar, cast
+from typing import Any, Final, Literal, Protocol, cast
 
 import anyio.to_thread
 from anyio.abc import ByteReceiveStream, ByteSendStream, ObjectReceiveStream, ObjectSendStream
 
 from keycluster.client.calls import to_bytes
-
-T = TypeVar("T")
 
 RUN_BLOCKING: Final = ContextVar[Callable[[Callable[[], Any]], Awaitable[Any]]]("runs a stream's blocking work")
 """Set by the blocking client, whose caller is idle anyway. anyio's workers hang if gevent has patched their queue."""
@@ -149,6 +147,6 @@ def _taken(answer: object, offered: int) -> int:
     return answer
 
 
-async def in_thread(work: Callable[[], T]) -> T:
+async def in_thread[T](work: Callable[[], T]) -> T:
     """Runs `work` in a worker thread. A cancelled caller waits for it, so that two threads never share a file."""
     return cast("T", await RUN_BLOCKING.get(anyio.to_thread.run_sync)(work))

@@ -217,7 +217,7 @@ def decode_context(encoded: bytes) -> dict[str, str]:
             if name in context:
                 _refuse_context()
             context[name] = value
-    except (Incomplete, UnicodeDecodeError):
+    except Incomplete, UnicodeDecodeError:
         _refuse_context()
     if count == 0 or cursor.at != len(encoded):
         _refuse_context()

@@ -98,7 +98,7 @@ class Verifier:
         try:
             point = base64.b64decode(context_value, validate=True)
             self._key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP384R1(), point)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             raise EnvelopeError(f"the message's {PUBLIC_KEY_NAME} is not a point of P-384") from None
         self._hash = hashes.Hash(hashes.SHA384())
 

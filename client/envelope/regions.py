@@ -2,19 +2,18 @@
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from keycluster.client.related_keys import are_related, in_region, multi_region_id, region_of, related_key
 
 __all__ = ["OUTAGE_SECONDS", "RegionList", "are_related"]
 
-C = TypeVar("C")
 
 OUTAGE_SECONDS: Final = 30.0
 """The time for which a region that didn't respond is tried last, so that not every message waits for its timeout."""
 
 
-class RegionList(Generic[C]):
+class RegionList[C]:
     """Clients by region name, in order of preference. A single client may have the name "" if its region is unknown."""
 
     def __init__(self, clients: Mapping[str, C], *, now: Callable[[], float] = lambda: 0.0) -> None:

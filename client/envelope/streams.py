@@ -185,7 +185,7 @@ async def decrypt_text(
     reject_ciphertext_blob(encoded)
     try:
         message = base64.b64decode(encoded, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise EnvelopeError("the text is not Base64, or is truncated") from None
     if base64.b64encode(message) != encoded:  # The signature can't tell two encodings of one message apart.
         raise EnvelopeError("the text is not Base64 in canonical form")

@@ -69,7 +69,7 @@ def read_credentials(path: Path) -> HsmCredentials:
         raise CredentialsError(f"{path} can't be read: {error.strerror}") from None
     try:
         found = msgspec.convert(parse_toml(read_text(content)), _File)
-    except (ValueError, msgspec.ValidationError):
+    except ValueError, msgspec.ValidationError:
         raise CredentialsError(
             f"{path} is not an HSM credentials file: `keycluster hsm user credentials` writes one"
         ) from None
@@ -83,7 +83,7 @@ def read_credentials(path: Path) -> HsmCredentials:
     try:
         tls.load_verify_locations(cadata=found.ca)
         tls.load_cert_chain(path, password=b"")
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         raise CredentialsError(f"{path} has a damaged certificate or private key") from None
     return HsmCredentials(found.cluster_id, found.user, found.members, tls, path.absolute(), sha256(content).digest())
 

@@ -1,9 +1,10 @@
 """Recognises mistyped actions. A policy may have any action, as at AWS, so a mistyped Deny silently denies nothing."""
 
 from difflib import get_close_matches
-from fnmatch import fnmatchcase
 from typing import Final
 
+from keycluster.cluster.policies.budget import READ_STEPS_MAX, Meter, OverBudget
+from keycluster.cluster.policies.elements import read_actions
 from keycluster.cluster.schema.operations import OPERATIONS
 
 ACTIONS: Final = frozenset(
@@ -15,8 +16,14 @@ _BY_LOWER_CASE: Final = {action.lower(): action for action in (*sorted(ACTIONS),
 
 def is_mistyped(pattern: str) -> bool:
     """Whether an element of Action matches no KMS action. Other services have many actions that a region lacks."""
-    pattern = pattern.lower().replace("[", "[[]")
-    return pattern.startswith("kms:") and not any(fnmatchcase(action, pattern) for action in _BY_LOWER_CASE)
+    if not pattern.lower().startswith("kms:"):
+        return False
+    meter = Meter(READ_STEPS_MAX)
+    try:
+        matcher = read_actions([pattern], meter)
+        return not any(matcher.matches(action, meter) for action in _BY_LOWER_CASE)
+    except OverBudget:
+        return False
 
 
 def suggestion(action: str) -> str:

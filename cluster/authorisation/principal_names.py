@@ -17,15 +17,8 @@ from keycluster.cluster.schema.iam.identities import UNIQUE_ID_PATTERN, Identity
 from keycluster.cluster.schema.records import StateReader
 
 _STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"')
-_JSON_TOKEN: Final = re.compile(rf"({_STRING.pattern})\s*:|(?:{_STRING.pattern}(?!\s*:)[\s,]*+)+|[{{}}]")
-"""A field's name, a run of string values, or a brace. One match for a whole list keeps large policies cheap.
-
-The run must not be possessive (`++`). Python 3.11.2, which Debian 12 has, would keep the input that its last, failed
-repetition consumed, and so swallow the next field's name. Principals would then keep their stale ARNs.
-"""
-_JSON_TOKEN_OF_VERSION_4: Final = re.compile(rf"({_STRING.pattern})\s*:|(?:{_STRING.pattern}(?!\s*:)[\s,]*+)++|[{{}}]")
-"""The pattern with that fault. Responses of `apply` are replicated state, so they use it until the region has
-`features.PORTABLE_ROLE_RESPONSES`: an upgraded node would diverge from one of release 0.4.0 with the same Python."""
+_JSON_TOKEN: Final = re.compile(rf"({_STRING.pattern})\s*:|(?:{_STRING.pattern}(?!\s*:)[\s,]*+)++|[{{}}]")
+"""A field's name, a run of string values, or a brace. One match for a whole list keeps large policies cheap."""
 _PRINCIPAL_PATHS: Final = (["Statement", "Principal", "AWS"], ["Statement", "NotPrincipal", "AWS"])
 
 
@@ -56,16 +49,10 @@ def current_arns(state: StateReader, unique_ids: Iterable[tuple[str, str]]) -> d
     return {written: arn for written, unique_id in unique_ids if (arn := current_arn(state, written, unique_id))}
 
 
-def shown_policy(
-    state: StateReader, policy: str, unique_ids: Iterable[tuple[str, str]], *, as_version_4: bool = False
-) -> str:
+def shown_policy(state: StateReader, policy: str, unique_ids: Iterable[tuple[str, str]]) -> str:
     """Returns a stored key policy or trust policy, with its principals as `shown_principal` gives them."""
     changed = {arn: shown for arn, unique_id in unique_ids if (shown := shown_principal(state, arn, unique_id)) != arn}
-    return (
-        with_renamed_principals(policy, lambda arn: changed.get(arn, arn), as_version_4=as_version_4)
-        if changed
-        else policy
-    )
+    return with_renamed_principals(policy, lambda arn: changed.get(arn, arn)) if changed else policy
 
 
 def with_current_arn(state: StateReader, access_key: AccessKeyRecord) -> AccessKeyRecord:
@@ -74,7 +61,7 @@ def with_current_arn(state: StateReader, access_key: AccessKeyRecord) -> AccessK
     return replace(access_key, principal=arn or access_key.principal)
 
 
-def with_renamed_principals(policy: str, rename: Callable[[str], str], *, as_version_4: bool = False) -> str:
+def with_renamed_principals(policy: str, rename: Callable[[str], str]) -> str:
     """Applies `rename` to each AWS principal, and keeps the policy's layout. Returns a malformed policy unchanged.
 
     ARNs in conditions are left alone, because a condition tests the name and doesn't follow a rename.
@@ -98,9 +85,9 @@ def with_renamed_principals(policy: str, rename: Callable[[str], str], *, as_ver
 
     try:
         json.loads(policy, parse_int=str, parse_float=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return policy
-    return (_JSON_TOKEN_OF_VERSION_4 if as_version_4 else _JSON_TOKEN).sub(rewrite, policy)
+    return _JSON_TOKEN.sub(rewrite, policy)
 
 
 def _decoded(string: str) -> str:

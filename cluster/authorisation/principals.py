@@ -73,7 +73,7 @@ class Subject:
     is_auditor: bool = False
     """Whether it is an operator who reads the principal's account. No policy or suspension then applies."""
 
-    def under(self, guardrail: Policy | None) -> "Subject":
+    def under(self, guardrail: Policy | None) -> Subject:
         """Returns the subject of a tenant's call in a region with this guardrail."""
         return self if guardrail is self.guardrail else replace(self, guardrail=guardrail)
 

@@ -59,7 +59,7 @@ class Conditions:
     keys: tuple[ConditionKey, ...]
 
     @classmethod
-    def read(cls, said: Iterable[tuple[str, tuple[str, ...]]]) -> "Conditions":
+    def read(cls, said: Iterable[tuple[str, tuple[str, ...]]]) -> Conditions:
         """Parses condition keys, spelled as in policies, and their values. Raises ValidationException."""
         given: dict[tuple[str, str], tuple[str, ...]] = {}
         keys = []

@@ -12,7 +12,7 @@ limits each decoding step (`node/consensus/peer_link.py`). Nodes and simulated r
 """
 
 from collections.abc import Sequence
-from typing import Annotated, ClassVar, TypeAlias
+from typing import Annotated, ClassVar
 
 import msgspec
 
@@ -64,7 +64,7 @@ class DigestReply(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     is_verified: bool  # Whether its stores have passed a verification since it applied that index.
 
 
-ReplicaMessage: TypeAlias = Message | LeaseMessage | Witness | ApplyVote | DigestQuery | DigestReply
+ReplicaMessage = Message | LeaseMessage | Witness | ApplyVote | DigestQuery | DigestReply
 """The messages that replicas exchange: Raft's, the lease protocol's, the witness table, votes and digests."""
 
 
@@ -131,9 +131,7 @@ class DomainKeysAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unkn
     wraps: tuple[tuple[Annotated[int, msgspec.Meta(ge=1, lt=2**32)], bytes], ...]
 
 
-PeerMessage: TypeAlias = (
-    ReplicaMessage | Forward | ForwardReply | Introduction | RoomLeft | DomainKeysAsk | DomainKeysAnswer
-)
+PeerMessage = ReplicaMessage | Forward | ForwardReply | Introduction | RoomLeft | DomainKeysAsk | DomainKeysAnswer
 
 
 class PeerMessageMalformed(ValueError):

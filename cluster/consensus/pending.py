@@ -9,16 +9,12 @@ input whether anything is waiting, so `by_index` is a plain attribute. Only this
 """
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.types import Instant, LogIndex, Term
 
-W = TypeVar("W")  # The waiter's type.
-R = TypeVar("R")  # The type of an applied command's outcome.
 
-
-class Proposal(Generic[W, R]):  # Not a dataclass: under mypyc, a generic one with slots fails at import.
+class Proposal[W, R]:  # Not a dataclass: under mypyc, a generic one with slots fails at import.
     __slots__ = ("outcome", "term", "waiter")
 
     def __init__(self, waiter: W, term: Term) -> None:
@@ -28,7 +24,7 @@ class Proposal(Generic[W, R]):  # Not a dataclass: under mypyc, a generic one wi
         """The command's outcome, or None until its entry is applied."""
 
 
-class PendingProposals(Generic[W, R]):
+class PendingProposals[W, R]:
     """The commands that this leader has proposed and not yet acknowledged.
 
     Call `leadership_lost` when the leadership ends: from then on the log may change, and an index no longer identifies
@@ -78,7 +74,7 @@ class PendingProposals(Generic[W, R]):
         return [proposal.waiter for proposal in proposals.values()]
 
 
-class PendingReads(Generic[W]):
+class PendingReads[W]:
     """Reads that wait until every serving member has applied the log index that they read at.
 
     Reads at one index share a waiter. So there is at most one waiter per applied batch that some member still lacks,

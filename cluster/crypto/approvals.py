@@ -100,7 +100,7 @@ def check_quorum(quorum: Quorum) -> None:
 def _load(public_key: bytes) -> ec.EllipticCurvePublicKey:
     try:
         key = load_der_public_key(public_key)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise ApprovalFailed("an officer's key must be an EC P-256 key")

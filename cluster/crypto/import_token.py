@@ -52,7 +52,7 @@ def parse_import_token(token: bytes) -> ImportToken | None:
     try:
         version, place, bits, valid_to = _HEADER.unpack_from(token)
         algorithm, spec, blob = WRAPPING_ALGORITHMS[place], KEY_SPECS[f"RSA_{bits}"], parse_blob(token[_HEADER.size :])
-    except (struct.error, LookupError, BlobMalformed):
+    except struct.error, LookupError, BlobMalformed:
         return None
     return (
         ImportToken(algorithm, spec, valid_to, blob) if version == FORMAT_VERSION and isinstance(blob, Blob) else None
@@ -85,7 +85,7 @@ def unwrap_material(wrapping_key: PrivateKey, algorithm: str, wrapped: bytes) ->
     aes_key = decrypt(wrapping_key, algorithm, wrapped[:rsa_bytes])
     try:
         return None if aes_key is None else aes_key_unwrap_with_padding(aes_key, wrapped[rsa_bytes:])
-    except (InvalidUnwrap, ValueError):
+    except InvalidUnwrap, ValueError:
         return None
 
 

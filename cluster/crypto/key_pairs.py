@@ -170,7 +170,7 @@ def agree(key: PrivateKey, peers_key: bytes) -> bytes | None:
         peer = load_der_public_key(peers_key)
         if isinstance(peer, ec.EllipticCurvePublicKey) and peer.curve.name == CURVES[key.spec.name].name:
             return bytes(key.loaded.exchange(ec.ECDH(), peer))
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         pass
     return None
 

@@ -137,7 +137,7 @@ class LeaseGrantor:
         """Returns the earliest lease expiry among the lagging members that delay `settled`, or None if none does."""
         return self._hold(own_applied, now).until
 
-    def _hold(self, own_applied: LogIndex, now: Instant) -> "_Hold":
+    def _hold(self, own_applied: LogIndex, now: Instant) -> _Hold:
         """Returns the index that all lease holders have applied, cached until a lease or an applied index changes."""
         if self._counted_all_until is not None and now >= self._counted_all_until:
             self._counted = {m: c for m, c in self._counted.items() if c.until > now}
@@ -148,7 +148,7 @@ class LeaseGrantor:
             held = self._held = self._compute_hold(own_applied)
         return held
 
-    def _compute_hold(self, own_applied: LogIndex) -> "_Hold":
+    def _compute_hold(self, own_applied: LogIndex) -> _Hold:
         settled, until = own_applied, None
         for member, counted in self._counted.items():
             floor = self._applied.get(member, counted.floor)

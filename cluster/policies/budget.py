@@ -64,7 +64,7 @@ class Meter:
         if self.used > self.limit:
             raise OverBudget
 
-    def unless_legacy(self) -> "Meter":
+    def unless_legacy(self) -> Meter:
         """Returns the meter for work that regions before `features.STRICT_POLICY_READING` don't count."""
         return Meter(UNLIMITED) if self.is_legacy else self
 

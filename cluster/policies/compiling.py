@@ -118,7 +118,7 @@ class Policy:
         self.memory_bytes: Final = 8 * document.characters + document.read_steps // 5 + by_action.memory_bytes_max
         """An upper bound on the policy's memory use, including its text."""
 
-    def with_rules(self, rules: Callable[[str, Meter], Rules]) -> "Policy":
+    def with_rules(self, rules: Callable[[str, Meter], Rules]) -> Policy:
         """Returns a copy that has other rules, for analyses that make assumptions about conditions."""
         other = copy(self)
         other.rules = rules

@@ -98,7 +98,7 @@ class Operands(Struct, frozen=True, gc=False):
     @classmethod
     def compile(
         cls, operator: Operator, templates: Sequence[Template], meter: Meter, *, with_variables: bool
-    ) -> "Operands":
+    ) -> Operands:
         """Raises ValueError for a string that isn't of the operator's type."""
         if not with_variables:
             return cls(operator, operator.compare(templates, meter), ())

@@ -191,7 +191,7 @@ class Operator:
     """The cost of parsing one request value of a String key. Other keys have one value per request, which is cached."""
 
     @property
-    def opposite(self) -> "Operator":
+    def opposite(self) -> Operator:
         return replace(self, is_negated=True)
 
 

@@ -99,7 +99,7 @@ class Matcher(Struct, frozen=True, gc=False):
         meter.spend(self.cost(len(values), sum(map(len, values))))
         return map(self._predicate, values)
 
-    def either(self, other: "Matcher") -> "Matcher":
+    def either(self, other: Matcher) -> Matcher:
         first, second = self._predicate, other._predicate
         return Matcher(
             lambda value: first(value) or second(value),
@@ -107,7 +107,7 @@ class Matcher(Struct, frozen=True, gc=False):
             self.steps_per_character + other.steps_per_character,
         )
 
-    def of_folded(self) -> "Matcher":
+    def of_folded(self) -> Matcher:
         """Returns a matcher that folds a value's case first. Its cost is that for ASCII values."""
         predicate = self._predicate
         return Matcher(lambda value: predicate(fold(value)), self.steps + LOOKUP_STEPS, self.steps_per_character + 1)

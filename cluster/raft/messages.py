@@ -7,7 +7,7 @@ sender's term but not its sender, which is known from the authenticated link.
 
 from collections.abc import Collection
 from enum import IntEnum
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final
 
 import msgspec
 
@@ -18,9 +18,9 @@ VERSION_BYTES = 4
 ENTRY_BYTES_OVERHEAD = 32  # Added to each entry's payload size, so that empty entries count against limits too.
 
 NUMBER_MAX = 2**62  # Unreachable in practice, and one more still fits wherever a number is stored (SQLite: 63 bits).
-Index: TypeAlias = Annotated[LogIndex, msgspec.Meta(ge=0, le=NUMBER_MAX)]
-TermNumber: TypeAlias = Annotated[Term, msgspec.Meta(ge=0, le=NUMBER_MAX)]
-Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+Index = Annotated[LogIndex, msgspec.Meta(ge=0, le=NUMBER_MAX)]
+TermNumber = Annotated[Term, msgspec.Meta(ge=0, le=NUMBER_MAX)]
+Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class EntryKind(IntEnum):
@@ -241,7 +241,7 @@ class ReadIndexReply(RaftMessage, frozen=True, tag=9):
     index: Index | None  # None if the receiver of the request couldn't confirm that it leads.
 
 
-Message: TypeAlias = (
+Message = (
     AppendEntries
     | AppendReply
     | VoteRequest

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -41,7 +41,7 @@ class ReadFailed:
     request: int
 
 
-ReadAnswer: TypeAlias = ReadState | ReadFailed
+ReadAnswer = ReadState | ReadFailed
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,14 +4,10 @@ A value is in force as soon as its entry is *appended* (dissertation 4.1), so re
 before it. Committed entries are never removed, so of their values only the newest is kept.
 """
 
-from typing import Generic, TypeVar
-
 from keycluster.cluster.types import LogIndex
 
-T = TypeVar("T")
 
-
-class ValueHistory(Generic[T]):
+class ValueHistory[T]:
     """The committed value and the uncommitted values of a setting that log entries change.
 
     `newest` is the value in force, `newest_index` its entry's index, and `committed` the newest committed value. They

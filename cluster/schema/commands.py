@@ -103,7 +103,7 @@ class Caller(Part, frozen=True):
         """Whether the caller is its account's root. Any other caller needs a policy that allows the request."""
         return not self.identity and self.principal.endswith(":root")
 
-    def known_in(self, version: int) -> "Caller":
+    def known_in(self, version: int) -> Caller:
         """Returns the caller as a region of this version encodes it: version 1 can't record the use of TLS."""
         return replace(self, secure=self.secure and version >= features.SECURE_TRANSPORT.since)
 
@@ -270,7 +270,7 @@ def decode_command(command: bytes, version: int = KNOWN.newest) -> Command:
         raise CommandMalformed(f"a command of {len(command)} bytes")
     try:
         decoded = _COMMAND_DECODER.decode(command)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise CommandMalformed("not a command") from None
     if decoded.version != COMMAND_VERSION:
         raise CommandMalformed(f"a command of version {decoded.version}")
@@ -289,7 +289,7 @@ def caller_of(command: bytes) -> Caller | None:
     """An encoded command's caller, without decoding the body. None for bytes that are not a command."""
     try:
         return _BEGINNING_DECODER.decode(command).caller
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
 
 
@@ -297,7 +297,7 @@ def tag_of(command: bytes) -> int:
     """An encoded command's tag, without decoding the body. -1 for bytes that are not a command."""
     try:
         return _TAG_DECODER.decode(command).body.tag
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return -1
 
 
@@ -331,5 +331,5 @@ def decode_outcome(encoded: bytes) -> Outcome:
     """Decodes an outcome. Raises `CommandMalformed`."""
     try:
         return _OUTCOME_DECODER.decode(encoded)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise CommandMalformed("not an outcome") from None

@@ -7,16 +7,12 @@ restore. No part has a default, and mypy checks every use of a command's fields.
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.audit.iam_fields import check_iam_fields
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.operation import Operation, Plane, Scope, Service
-
-B = TypeVar("B", bound=Body)
-Name = TypeVar("Name")
-Handler = TypeVar("Handler")
 
 
 class SentBy(Enum):
@@ -129,7 +125,7 @@ def unlogged_write(operation: Operation, *, recorded: tuple[str, ...], restore: 
     return read(operation, recorded=recorded, resources=())._replace(restore=restore)
 
 
-def write(
+def write[B: Body](
     body: type[B],
     operation: Operation,
     *,
@@ -160,7 +156,7 @@ def write(
     return Declaration(operation.name, operation, command, restore)
 
 
-def audited_internal(
+def audited_internal[B: Body](
     body: type[B],
     *,
     grows: bool,
@@ -175,7 +171,7 @@ def audited_internal(
     return Declaration(event, None, command, restore)
 
 
-def unaudited_internal(body: type[B], *, grows: bool, cost: Callable[[B], Footprint]) -> Declaration:
+def unaudited_internal[B: Body](body: type[B], *, grows: bool, cost: Callable[[B], Footprint]) -> Declaration:
     """Declares a command that only a node may send, and that neither the audit trail nor a replay needs."""
     command = CommandDeclaration(body, None, SentBy.REGION, grows, cost, "", {}, no_details, custody=False)
     return Declaration(body.__name__, None, command, None)
@@ -199,7 +195,7 @@ def recorded_tags(tags: Iterable[tuple[str, str]], prefix: str = "") -> list[dic
     return [{f"{prefix}Key": key, f"{prefix}Value": value} for key, value in tags] or None
 
 
-def handler_table(declared: Collection[Name], *tables: Mapping[Name, Handler]) -> dict[Name, Handler]:
+def handler_table[Name, Handler](declared: Collection[Name], *tables: Mapping[Name, Handler]) -> dict[Name, Handler]:
     """Merges the modules' tables of handlers. Raises InvariantBroken unless each declared name has exactly one."""
     merged: dict[Name, Handler] = {}
     for table in tables:

@@ -9,7 +9,7 @@ the reprs of records leave them out.
 
 from contextlib import AbstractContextManager
 from enum import IntEnum
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 from msgspec import Struct
@@ -145,8 +145,6 @@ class StateWriter(StateReader, Protocol):
     def savepoint(self) -> AbstractContextManager[None]: ...
 
 
-RecordType = TypeVar("RecordType", bound=Record)
-
 _DECODERS: dict[type[Record], msgspec.msgpack.Decoder[Any]] = {}
 
 
@@ -154,7 +152,7 @@ def encode_record(record: Record) -> bytes:
     return encode(record)
 
 
-def decode_record(row: bytes, of: type[RecordType]) -> RecordType:
+def decode_record[RecordType: Record](row: bytes, of: type[RecordType]) -> RecordType:
     """Decodes a row. msgspec's errors propagate: the store has authenticated the row, so they can only be a bug."""
     decoder = _DECODERS.get(of)
     if decoder is None:
@@ -162,7 +160,7 @@ def decode_record(row: bytes, of: type[RecordType]) -> RecordType:
     return decoder.decode(row)  # type: ignore[no-any-return]  # The table of decoders isn't generic.
 
 
-def load(state: StateReader, table: Table, key: bytes, of: type[RecordType]) -> RecordType | None:
+def load[RecordType: Record](state: StateReader, table: Table, key: bytes, of: type[RecordType]) -> RecordType | None:
     row = state.get(table, key)
     return None if row is None else decode_record(row, of)
 

@@ -95,7 +95,7 @@ def apply_entry(state: StateWriter, entry: Entry) -> Outcome:
 def _apply_membership(state: StateWriter, payload: bytes) -> Outcome:
     try:
         change = decode_membership_entry(payload)
-    except (msgspec.DecodeError, MembershipMalformed):
+    except msgspec.DecodeError, MembershipMalformed:
         return _refused(KMSInternalException("The log entry is not a membership"), region_version(state))
     apply_membership(state, change.membership)
     return Outcome(ok=NOTHING)

@@ -5,7 +5,7 @@ and its outcome isn't stored, so that a retry is a new attempt.
 """
 
 from collections.abc import Callable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -32,8 +32,6 @@ from keycluster.cluster.store.errors import REBUILD_HINT
 from keycluster.cluster.types import LogIndex, RunningTime
 from keycluster.cluster.wire.errors import KMSInternalException
 
-State = TypeVar("State", bound=StateWriter)
-
 VOID: Final = Outcome(
     error_code=KMSInternalException.code,
     error_message="An internal failure occurred while the write was applied. Tell the region's operator.",
@@ -51,7 +49,7 @@ class DecisionNeeded(Exception):
         self.is_quarantined = is_quarantined
 
 
-def apply_as_decided(
+def apply_as_decided[State: StateWriter](
     apply_entry: Callable[[State, Entry], Outcome], decisions: Mapping[LogIndex, bool], state: State, entry: Entry
 ) -> Outcome:
     """Applies or skips an entry. `decisions` says whether each decided command is void.

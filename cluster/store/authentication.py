@@ -77,10 +77,10 @@ class StateKeys:
     set_hash: bytes = field(repr=False)
     sum_seal: bytes = field(repr=False)
     log_mac: bytes = field(repr=False)
-    of_generation: "Callable[[int], StateKeys | None]" = field(default=lambda _number: None, repr=False, compare=False)
+    of_generation: Callable[[int], StateKeys | None] = field(default=lambda _number: None, repr=False, compare=False)
     """Looks up the keys of another generation. Returns None if the node doesn't hold it."""
 
-    def other(self, generation: int) -> "StateKeys":
+    def other(self, generation: int) -> StateKeys:
         """Returns the keys of `generation`. Raises `NotAuthentic` if the node doesn't hold it."""
         keys = self if generation == self.generation else self.of_generation(generation)
         if keys is None:
@@ -128,7 +128,7 @@ class StateAuthentication:
         self.keys = keys
         self._others: dict[int, StateAuthentication] = {}
 
-    def under(self, generation: int) -> "StateAuthentication":
+    def under(self, generation: int) -> StateAuthentication:
         """Returns the authenticator for `generation`. Raises `NotAuthentic` if the node doesn't hold it now."""
         if generation == self.generation:
             return self
@@ -137,7 +137,7 @@ class StateAuthentication:
             self._others[generation] = StateAuthentication(keys)
         return self._others[generation]
 
-    def of(self, record: bytes) -> "StateAuthentication":
+    def of(self, record: bytes) -> StateAuthentication:
         """Returns the authenticator for the generation that `record` names."""
         return self if record[: _PREFIX.size] == self._prefix else self.under(generation_named(record))
 

@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import apsw
 
@@ -42,8 +41,6 @@ CACHE_KIB = 8_192
 REWRITE_LEAVES_BYTES = 512 << 20  # With less free space, a node counts as full (`node/consensus/disk_space.py`).
 
 _MARK_MODULUS = 1 << 31  # The header's `user_version` is a signed 32-bit integer.
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +100,7 @@ class Database:
                 unlock()
 
     @classmethod
-    def open(cls, disk: Disk, path: Path, schema: Schema, *, wal_pages_large: int | None = None) -> "Database":
+    def open(cls, disk: Disk, path: Path, schema: Schema, *, wal_pages_large: int | None = None) -> Database:
         """Opens the database after the checks described at the top of this module.
 
         `wal_pages_large` is the WAL size in pages that triggers a checkpoint, 4 MiB by default. Raises `StoreDamaged`,
@@ -166,7 +163,7 @@ class Database:
         return connection
 
     @contextmanager
-    def checked_commit(self, schema: Schema, capture: Callable[[], T]) -> Iterator[tuple[apsw.Connection, T]]:
+    def checked_commit[T](self, schema: Schema, capture: Callable[[], T]) -> Iterator[tuple[apsw.Connection, T]]:
         """Opens the newest commit for a verification, and checks its schema and structure. Blocking.
 
         Yields a new connection, whose empty page cache hides no damage, and the result of `capture`. That is called

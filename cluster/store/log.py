@@ -95,7 +95,7 @@ class LogStore:
         self._risen_at = LogIndex(0)
 
     @classmethod
-    def create(cls, disk: Disk, folder: Path, keys: StateKeys, *, base: SnapshotMeta | None = None) -> "LogStore":
+    def create(cls, disk: Disk, folder: Path, keys: StateKeys, *, base: SnapshotMeta | None = None) -> LogStore:
         """Creates and opens an empty log that begins after `base`, if given. Raises `StoreFailed` if one exists."""
         authentication = LogAuthentication(keys)
         index = base.index if base else LogIndex(0)
@@ -114,7 +114,7 @@ class LogStore:
         return disk.size(folder / FILE_NAME) > 0
 
     @classmethod
-    def open(cls, disk: Disk, folder: Path, keys: StateKeys, *, wal_pages_large: int | None = None) -> "LogStore":
+    def open(cls, disk: Disk, folder: Path, keys: StateKeys, *, wal_pages_large: int | None = None) -> LogStore:
         """Opens the log, verifies every entry and the chain, and repairs damage that spared the entries. Blocking.
 
         Raises `StoreDamaged`, `StoreFailed` or `StoreLocked`.
@@ -296,7 +296,7 @@ class LogStore:
         with self.database.writing, self._reading:
             return self.database.empty_wal()
 
-    def verification(self) -> Generator[None, None, None]:
+    def verification(self) -> Generator[None]:
         """Verifies the log on disk in steps, while writes may continue. Raises `StoreDamaged`.
 
         The first step checks the file's structure, and blocks. Each later step verifies one entry.
@@ -418,7 +418,7 @@ class LogStore:
         try:
             link, term, kind = _HEAD.unpack_from(record)
             return Entry(Term(term), LogIndex(index), EntryKind(kind), record[_HEAD.size :]), link
-        except (ValueError, TypeError, struct.error):
+        except ValueError, TypeError, struct.error:
             raise StoreDamaged(self._path, f"entry {index} is malformed") from None
 
     def _chain(self, entries: Sequence[Entry], *, after: LogIndex) -> list[bytes]:

@@ -17,7 +17,6 @@ import threading
 from collections.abc import Callable, Generator, Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import apsw
 import msgspec
@@ -50,11 +49,9 @@ COPY_LEAVES_BYTES = 1 << 30  # Free space that must remain after a snapshot; les
 DIGESTS_KEPT = 4_096  # Number of recent indexes whose digests are kept. Peers compare only recent ones.
 _BEHIND_ALL = (2**32 - 1, b"")  # Migration cursor once all rows are rewritten and only verification remains.
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class AppliedBatch(Generic[T]):
+class AppliedBatch[T]:
     """The result of applying a batch."""
 
     index: LogIndex
@@ -173,7 +170,7 @@ class StateStore:
     @classmethod
     def create(
         cls, disk: Disk, folder: Path, keys: StateKeys, *, membership: Membership, base: SnapshotMeta | None = None
-    ) -> "StateStore":
+    ) -> StateStore:
         """Creates and opens an empty state. Raises `StoreFailed` if one exists.
 
         It begins at index 0 with `membership`, or, if `base` is given, at `base` with that snapshot's membership.
@@ -202,7 +199,7 @@ class StateStore:
         *,
         wal_pages_large: int | None = None,
         sum_elsewhere: SumElsewhere | None = None,
-    ) -> "StateStore":
+    ) -> StateStore:
         """Opens the state, verifies every row and the set hash, and repairs damage that spared the rows. Blocking.
 
         Raises `StoreDamaged`, `StoreFailed` or `StoreLocked`.
@@ -228,7 +225,7 @@ class StateStore:
         """Moves the view to the newest commit. Quick: call it on the event loop."""
         self.view.repin()
 
-    def apply(self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], T]) -> AppliedBatch[T]:
+    def apply[T](self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], T]) -> AppliedBatch[T]:
         """Applies a batch of entries in one synced transaction. Blocking.
 
         The entries must follow the applied index without a gap. `apply_one` is called for COMMAND and MEMBERSHIP
@@ -237,7 +234,7 @@ class StateStore:
         """
         return self._apply(entries, apply_one, StateTx)
 
-    def apply_bulk(self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], T]) -> tuple[T | None, ...]:
+    def apply_bulk[T](self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], T]) -> tuple[T | None, ...]:
         """Like `apply`, but returns only the results, and its memory doesn't grow with the number of rows written.
 
         If a savepoint has writes to undo, the batch is rolled back and repeated by `apply`, without that bound.
@@ -247,7 +244,7 @@ class StateStore:
         except UndoNeeded:
             return self.apply(entries, apply_one).results
 
-    def _apply(
+    def _apply[T](
         self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], T], tx_type: type[StateTx]
     ) -> AppliedBatch[T]:
         require(bool(entries), "an empty batch")
@@ -373,7 +370,7 @@ class StateStore:
         for _ in self.verification():
             pass
 
-    def verification(self) -> Generator[None, None, None]:
+    def verification(self) -> Generator[None]:
         """Verifies the newest commit in steps, while `apply` may continue. Raises `StoreDamaged`.
 
         The first step checks the file's structure, and blocks. Each later step verifies one row.
@@ -423,7 +420,7 @@ class StateStore:
             self._digests.pop(LogIndex(index - DIGESTS_KEPT), None)
 
 
-class _Batch(Generic[T]):
+class _Batch[T]:
     """The progress of one batch through the state: index, term, membership and results so far."""
 
     def __init__(self, tx: StateTx, before: StateMeta) -> None:

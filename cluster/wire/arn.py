@@ -13,7 +13,7 @@ class Arn(NamedTuple):
     resource: str
 
     @classmethod
-    def parse(cls, text: str, *, any_prefix: bool = False) -> "Arn | None":
+    def parse(cls, text: str, *, any_prefix: bool = False) -> Arn | None:
         """Returns None unless the text begins with `arn:` and has six parts. The parts aren't validated.
 
         `any_prefix` is for the role of AssumeRole: `apply` has always denied a misspelt prefix, like an unknown role.
@@ -22,7 +22,7 @@ class Arn(NamedTuple):
         return cls(*parts) if len(parts) == len(cls._fields) and (prefix == "arn" or any_prefix) else None
 
     @classmethod
-    def of(cls, text: str, *, any_prefix: bool = False) -> "Arn":
+    def of(cls, text: str, *, any_prefix: bool = False) -> Arn:
         """Parses an ARN that is known to be well-formed. Raises ValueError otherwise."""
         if (arn := cls.parse(text, any_prefix=any_prefix)) is None:
             raise ValueError(f"{text!r} is not an ARN")

@@ -20,7 +20,7 @@ import hashlib
 import hmac
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import Annotated, Final, Generic, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Raw, Struct
@@ -56,7 +56,6 @@ ANONYMOUS: Final = "anonymous"
 SESSION_LABEL = b"keycluster-native-1"
 PROOF_LABEL = b"keycluster/native/log-in/1"
 
-T = TypeVar("T")
 
 Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 ProofBytes = Annotated[bytes, Meta(min_length=PROOF_BYTES, max_length=PROOF_BYTES)]
@@ -161,7 +160,7 @@ ServerGreeting = Challenge | Welcome | Refused | JoinAnswer | SignedMessage
 # After login: arrays of these.
 
 
-class Request(Struct, Generic[T], frozen=True, array_like=True, gc=False):
+class Request[T](Struct, frozen=True, array_like=True, gc=False):
     """One call. A server decodes it as `Request[Raw]`, because the type of `input` depends on the operation."""
 
     id: RequestNumber
@@ -174,7 +173,7 @@ class Request(Struct, Generic[T], frozen=True, array_like=True, gc=False):
     input: T
 
 
-class Reply(Struct, Generic[T], frozen=True, array_like=True, gc=False):
+class Reply[T](Struct, frozen=True, array_like=True, gc=False):
     """The response to one `Request`. `body` is the operation's response, or a `Failure` if `failed`."""
 
     id: Annotated[int, Meta(ge=0, le=2**32 - 1)]
@@ -221,17 +220,17 @@ def decode_server_greeting(body: bytes) -> ServerGreeting:
     return _decode_greeting(_server_greetings, body)
 
 
-def _decode_greeting(decoder: msgspec.msgpack.Decoder[T], body: bytes) -> T:
+def _decode_greeting[T](decoder: msgspec.msgpack.Decoder[T], body: bytes) -> T:
     try:
         message = decoder.decode(body)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+    except msgspec.MsgspecError, RecursionError, UnicodeDecodeError:
         raise FrameMalformed("not a valid login message") from None
     if _encoder.encode(message) != body:  # msgspec skips extra fields, which the proofs would not cover.
         raise FrameMalformed("not the message's shortest encoding, or more than the message")
     return message
 
 
-def encode_requests(requests: Sequence[Request[T]]) -> bytes:
+def encode_requests[T](requests: Sequence[Request[T]]) -> bytes:
     """Encodes requests as a whole frame. The caller must keep it within the server's `frame_bytes_max`."""
     return frame(_encoder.encode(requests))
 
@@ -243,11 +242,11 @@ def decode_requests(body: bytes) -> list[Request[Raw]]:
         raise FrameMalformed(f"a frame has at most {REQUESTS_PER_FRAME_MAX:,} requests")
     try:
         return _requests.decode(body)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+    except msgspec.MsgspecError, RecursionError, UnicodeDecodeError:
         raise FrameMalformed("not an array of requests") from None
 
 
-def encode_replies(replies: Sequence[Reply[T]]) -> bytes:
+def encode_replies[T](replies: Sequence[Reply[T]]) -> bytes:
     """Encodes replies as a whole frame."""
     return frame(_encoder.encode(replies))
 
@@ -256,7 +255,7 @@ def decode_replies(body: bytes) -> list[Reply[Raw]]:
     """Decodes a frame's body that a client received after login, but not each `body`. Raises `FrameMalformed`."""
     try:
         return _replies.decode(body)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+    except msgspec.MsgspecError, RecursionError, UnicodeDecodeError:
         raise FrameMalformed("not an array of replies") from None
 
 
@@ -264,7 +263,7 @@ def decode_failure(body: bytes | Raw) -> Failure:
     """Decodes the body of a reply with `failed` set. Raises `FrameMalformed`."""
     try:
         return _failure.decode(body)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+    except msgspec.MsgspecError, RecursionError, UnicodeDecodeError:
         raise FrameMalformed("not a failure") from None
 
 

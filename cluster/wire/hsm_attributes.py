@@ -49,7 +49,7 @@ def read_extra(attributes: Attributes) -> Extra:
     """
     try:
         return _decoder.decode(attributes.extra)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+    except msgspec.MsgspecError, RecursionError, UnicodeDecodeError:
         return Extra()
 
 

@@ -24,7 +24,7 @@ import json
 from collections.abc import Callable
 from functools import cache
 from types import UnionType
-from typing import Any, Final, Generic, NoReturn, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import Any, Final, NoReturn, Union, cast, get_args, get_origin, get_type_hints
 
 import msgpack
 import msgspec
@@ -32,8 +32,6 @@ from msgspec.structs import force_setattr
 
 from keycluster.cluster.wire.errors import SerializationException, ValidationException
 from keycluster.cluster.wire.validate import Validator
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 MALFORMED_TEXT: Final = "The input can't be read"
 DUPLICATE_TEXT: Final = "A member occurs twice"
@@ -56,7 +54,7 @@ _encode_msgpack = msgspec.msgpack.Encoder().encode
 _encode_json = msgspec.json.Encoder().encode
 
 
-class StrictDecoder(Generic[T]):
+class StrictDecoder[T: msgspec.Struct]:
     """Decodes one type of request.
 
     Whatever the input, the only errors are `SerializationException` (unreadable, a wrong type, a duplicate field) and

@@ -36,9 +36,9 @@ class Rule:
     """The constraints on one field, or on each item of a list."""
 
     constraints: tuple[Constraint, ...]
-    each: "Rule | None" = None
+    each: Rule | None = None
     """The rule for each item, if this is a list."""
-    structure: "tuple[FieldSpec, ...] | None" = None
+    structure: tuple[FieldSpec, ...] | None = None
     """The fields, if this is a nested structure."""
 
     @property

@@ -7,6 +7,7 @@ README.md shows how to run it. Objects are streamed, and only ciphertext is stor
 """
 
 import argparse
+import contextlib
 import logging
 import os
 import re
@@ -15,7 +16,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 from tenants import CACHE, TenantClients, account_of
@@ -28,8 +28,6 @@ OWN = "service"
 OWN_KEY = "alias/objects"  # In the service's own account.
 DEFAULT_KEY = "alias/aws/objects"  # In the tenant's account, created when it allows the service.
 WITH_OWN_KEY, WITH_TENANTS_KEY = b"S", b"T"  # The first byte of a stored object, before the encrypted message.
-
-T = TypeVar("T")
 
 
 class ObjectService:
@@ -60,7 +58,7 @@ class ObjectService:
         except errors.KmsError as refusal:
             status = 503 if refusal.retryable else 403 if refusal.code == "AccessDeniedException" else 400
             raise Refused(status, f"{refusal.code}: {refusal.message}") from None
-        except (errors.DeadlineExceeded, errors.NodesUnreachable):
+        except errors.DeadlineExceeded, errors.NodesUnreachable:
             raise Refused(503, "the key can't be reached now") from None
 
     async def _put(self, exchange: Exchange, account: str, context: dict[str, str], path: trio.Path) -> None:
@@ -105,7 +103,7 @@ class ObjectService:
             await self._with_rights(account, decrypt, is_own=is_own)
         await exchange.finish()
 
-    async def _with_rights(self, account: str, work: Callable[[KeyClient], Awaitable[T]], *, is_own: bool) -> T:
+    async def _with_rights[T](self, account: str, work: Callable[[KeyClient], Awaitable[T]], *, is_own: bool) -> T:
         """Runs `work` with the service's own credentials, or with its role in the tenant's account."""
         if not is_own:
             return await self._tenants.use(account, work)
@@ -131,7 +129,5 @@ if __name__ == "__main__":
     parser.add_argument("--tenants", type=Path, required=True, help="lines with a token's SHA-256 and an account")
     parser.add_argument("--folder", type=Path, required=True, help="where objects are stored")
     parser.add_argument("--port", type=int, default=8700, help="on this machine only: TLS is a proxy's job")
-    try:
+    with contextlib.suppress(KeyboardInterrupt):
         trio.run(serve, parser.parse_args())
-    except* KeyboardInterrupt:
-        pass

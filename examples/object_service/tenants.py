@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 from web import Refused
@@ -19,8 +18,6 @@ from keycluster import Credentials, DataKeyCacheLimits, Endpoints, KeyClient, er
 ROLE = "arn:aws:iam::{}:role/aws-service-role/objects.amazonaws.com/AWSServiceRoleForObjects"
 SESSION_SECONDS = 900
 CACHE = DataKeyCacheLimits(seconds_max=60)  # Caches for writes only: every read goes to the region.
-
-T = TypeVar("T")
 
 
 async def account_of(token: str, tenants_file: Path) -> str:
@@ -50,7 +47,7 @@ class TenantClients:
         self._locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._sessions: dict[str, Session] = {}
 
-    async def use(self, account: str, work: Callable[[KeyClient], Awaitable[T]]) -> T:
+    async def use[T](self, account: str, work: Callable[[KeyClient], Awaitable[T]]) -> T:
         """Runs `work` with the account's client. If the session has expired or was revoked, retries with a new one.
 
         The retry is safe because envelope encryption calls the region before it reads or writes any of the object.
@@ -58,7 +55,7 @@ class TenantClients:
         session = await self._session(account)
         try:
             return await work(session.client)
-        except (errors.UnrecognizedClientException, errors.ClientClosed):
+        except errors.UnrecognizedClientException, errors.ClientClosed:
             session.is_over.set()
         return await work((await self._session(account)).client)
 

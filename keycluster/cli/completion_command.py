@@ -8,7 +8,7 @@ from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "completion",
         help=SUMMARIES["completion"],

@@ -32,7 +32,7 @@ DESCRIPTION: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "console",
         help=SUMMARIES["console"],
@@ -126,7 +126,7 @@ def _run(options: argparse.Namespace, output: Output) -> None:
         trio.run(_serve_until_signal, console, listener, tls)
 
 
-async def _serve_until_signal(console: "Console", listener: "socket.socket", tls: "TlsFiles | None") -> None:
+async def _serve_until_signal(console: Console, listener: socket.socket, tls: TlsFiles | None) -> None:
     import trio
 
     from keycluster.node.daemon.server_process import stop_on_signal
@@ -139,7 +139,7 @@ async def _serve_until_signal(console: "Console", listener: "socket.socket", tls
         nursery.cancel_scope.cancel()
 
 
-def _regions(path: Path, only: str | None) -> "tuple[RegionAddress, ...]":
+def _regions(path: Path, only: str | None) -> tuple[RegionAddress, ...]:
     from keycluster.console.settings import read_regions
 
     try:
@@ -167,7 +167,7 @@ def _check_ca(path: Path) -> None:
         raise CommandFailed(f"{path}: {why}") from None
 
 
-def _tls(options: argparse.Namespace) -> "TlsFiles | None":
+def _tls(options: argparse.Namespace) -> TlsFiles | None:
     import ssl
 
     from keycluster.console.server import TlsFiles
@@ -185,7 +185,7 @@ def _tls(options: argparse.Namespace) -> "TlsFiles | None":
     return TlsFiles(certificate, key)
 
 
-def _oidc(options: argparse.Namespace) -> "OidcSettings | None":
+def _oidc(options: argparse.Namespace) -> OidcSettings | None:
     from keycluster.console.settings import OidcSettings
     from keycluster.host.dialling.proxy import ProxyMalformed, configured_proxy
 
@@ -216,7 +216,7 @@ def _oidc(options: argparse.Namespace) -> "OidcSettings | None":
     )
 
 
-def _listener(options: argparse.Namespace, *, has_tls: bool) -> "socket.socket":
+def _listener(options: argparse.Namespace, *, has_tls: bool) -> socket.socket:
     import socket
 
     from keycluster.console.settings import is_loopback
@@ -240,7 +240,7 @@ def _listener(options: argparse.Namespace, *, has_tls: bool) -> "socket.socket":
         raise CommandFailed(f"can't listen on {options.listen}: {error.strerror}") from None
 
 
-def _addresses(options: argparse.Namespace, listener: "socket.socket", *, has_tls: bool) -> tuple[str, tuple[str, ...]]:
+def _addresses(options: argparse.Namespace, listener: socket.socket, *, has_tls: bool) -> tuple[str, tuple[str, ...]]:
     """Returns the console's URL as browsers write it, and the other values of the Host header that it accepts."""
     from keycluster.console.settings import is_loopback, is_protected
 

@@ -91,7 +91,7 @@ def main() -> int:
     return 0
 
 
-def _wait_for_region(path: Path, region: "subprocess.Popen[bytes]", complaints: Path) -> dict[str, Any]:
+def _wait_for_region(path: Path, region: subprocess.Popen[bytes], complaints: Path) -> dict[str, Any]:
     deadline = time.monotonic() + START_S_MAX
     while not path.exists():
         if region.poll() is not None or time.monotonic() > deadline:

@@ -2,15 +2,13 @@
 
 from collections.abc import Awaitable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import trio
 
 from keycluster.client import errors
 from keycluster.console.constraint_words import in_words
 from keycluster.console.forms import BadInput
-
-T = TypeVar("T")
 
 SESSION_ENDED: Final = (errors.UnrecognizedClientException, errors.ExpiredTokenException, errors.ClientClosed)
 """The errors after which a session's credentials are useless."""
@@ -63,14 +61,14 @@ def failure_of(error: Exception) -> Failure:  # noqa: PLR0911  # One for each ki
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome(Generic[T]):
+class Outcome[T]:
     """The result of a call that a page can do without: a value or a failure."""
 
     value: T | None = None
     failure: Failure | None = None
 
 
-async def attempt(call: Awaitable[T]) -> Outcome[T]:
+async def attempt[T](call: Awaitable[T]) -> Outcome[T]:
     """Awaits a call, and catches its expected errors. Those that end the session still propagate."""
     try:
         return Outcome(await call)
@@ -92,7 +90,5 @@ async def attempt_all(*calls: Awaitable[Any]) -> list[Outcome[Any]]:
             for index in range(len(calls)):
                 nursery.start_soon(run, index)
     except* SESSION_ENDED as group:
-        ended = group.exceptions[0]
-    else:
-        return outcomes
-    raise ended  # Not in the handler, where Python 3.11.2, which Debian 12 has, would wrap it in a new group.
+        raise group.exceptions[0] from None
+    return outcomes

@@ -78,5 +78,5 @@ def pretty_json(value: object) -> str:
         return json.dumps(msgspec.to_builtins(value), indent=2, ensure_ascii=False)
     try:
         return msgspec.json.format(value, indent=2)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return value

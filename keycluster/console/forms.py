@@ -32,7 +32,7 @@ class Fields:
     def characters(self) -> int:
         return sum(len(key) + len(value) for key, value in self.pairs)
 
-    def over(self, others: "Fields") -> "Fields":
+    def over(self, others: Fields) -> Fields:
         """Returns these fields, and those of `others` that have another name."""
         names = {key for key, _ in self.pairs}
         return Fields([*self.pairs, *(pair for pair in others.pairs if pair[0] not in names)])

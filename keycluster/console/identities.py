@@ -29,7 +29,7 @@ class Holder:
     name: str
 
     @classmethod
-    def of(cls, page: Page) -> "Holder":
+    def of(cls, page: Page) -> Holder:
         """Returns the one in the page's path."""
         return cls(page, kind_of(page), page.path["name"])
 

@@ -2,15 +2,12 @@
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import trio
 
 from keycluster.console.page import Page
 from keycluster.reports.text_search import matcher
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 ROWS_PER_PAGE: Final = 50
 READ_S_MAX: Final = 20.0
@@ -18,7 +15,7 @@ READ_S_MAX: Final = 20.0
 
 
 @dataclass(frozen=True, slots=True)
-class Listing(Generic[T]):
+class Listing[T]:
     rows: list[T]
     matches: int
     total: int
@@ -28,7 +25,7 @@ class Listing(Generic[T]):
     """The position of the next page among the ordered matches."""
 
 
-async def listing(
+async def listing[R, T](
     page: Page,
     responses: AsyncIterator[R],
     *,

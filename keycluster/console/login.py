@@ -133,7 +133,7 @@ class Login:
                 result = await attempt(request, fields)
         except _TooManyAttempts:
             result = TOO_MANY_ATTEMPTS
-        except (errors.UnrecognizedClientException, errors.InvalidSignatureException):
+        except errors.UnrecognizedClientException, errors.InvalidSignatureException:
             result = WRONG_KEY
         except (errors.KeyclusterError, BadInput) as error:
             result = failure_of(error)

@@ -13,7 +13,7 @@ import ssl
 import time
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote_plus, urlencode
 from xml.etree import ElementTree
 
@@ -29,8 +29,6 @@ from keycluster.host.dialling.proxy import Proxy
 from keycluster.host.dialling.resolver import excluding_lookups
 from keycluster.host.dialling.trio_resolver import use_resolver
 from keycluster.host.dialling.trust import trusting
-
-T = TypeVar("T")
 
 CALLBACK_PATH: Final = "/login/oidc/callback"
 LOGIN_S_MAX: Final = 600
@@ -132,7 +130,7 @@ class OidcClient:
         token = await self._redeem(code, cookie)
         try:
             claims = msgspec.json.decode(_decode(token.split(".")[1]), type=_Claims)
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             raise OidcFailed("The provider's identity token is malformed.") from None
         audiences = [claims.aud] if isinstance(claims.aud, str) else claims.aud
         if claims.iss != self._settings.issuer or self._settings.client_id not in audiences:
@@ -267,10 +265,10 @@ def _route(url: httpx.URL, proxy: Proxy | None) -> httpx.Proxy | None:
     return httpx.Proxy(f"http://{proxy.address}", headers=proxy.headers)
 
 
-def _parse(body: bytes, kind: type[T], url: str) -> T:
+def _parse[T](body: bytes, kind: type[T], url: str) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise OidcFailed(f"{url} doesn't respond like an OpenID Connect provider.") from None
 
 

@@ -14,7 +14,6 @@ Routes, links and redirects are written without a region. `render` and `redirect
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
@@ -29,7 +28,6 @@ from keycluster.console.settings import Settings
 from keycluster.console.templating import templates
 
 Handler = Callable[["Page"], Awaitable[Response]]
-H = TypeVar("H", bound=Handler)
 
 ANY_SCOPE = ("read", "backup", "daily", "accounts", "audit")
 
@@ -66,14 +64,14 @@ class Section:
     def is_for(self, caller: Caller) -> bool:
         return (caller.is_operator or not self.is_for_operators) and any(route.is_for(caller) for route in self.routes)
 
-    def get(self, path: str, *, scopes: tuple[str, ...] = ()) -> Callable[[H], H]:
+    def get[H: Handler](self, path: str, *, scopes: tuple[str, ...] = ()) -> Callable[[H], H]:
         return self._route("GET", path, scopes)
 
-    def post(self, path: str) -> Callable[[H], H]:
+    def post[H: Handler](self, path: str) -> Callable[[H], H]:
         """Registers a handler that changes nothing, but whose input must stay out of URLs."""
         return self._route("POST", path)
 
-    def _route(self, method: str, path: str, scopes: tuple[str, ...] = ()) -> Callable[[H], H]:
+    def _route[H: Handler](self, method: str, path: str, scopes: tuple[str, ...] = ()) -> Callable[[H], H]:
         def register(handler: H) -> H:
             self.routes.append(PageRoute(method, path, handler, scopes=scopes))
             return handler

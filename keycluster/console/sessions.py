@@ -53,7 +53,7 @@ class Caller:
     def may_audit(self) -> bool:
         return self.is_operator and self.scope in ("", "audit")
 
-    def auditing(self, account: str) -> "Caller":
+    def auditing(self, account: str) -> Caller:
         """Returns the caller of the pages on which an operator reads an account."""
         return Caller(f"arn:aws:iam::{account}:root", account, is_auditing=True)
 

@@ -1,18 +1,16 @@
 """Parses the JSON of a local file."""
 
 import re
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from keycluster.host.text import name_of, read_text
 
-T = TypeVar("T")
-
 _BYTE: Final = re.compile(r" \(byte (\d+)\)$")
 
 
-def parse_json(content: bytes, kind: type[T]) -> T:
+def parse_json[T](content: bytes, kind: type[T]) -> T:
     """Raises `ValueError` with the cause."""
     text = read_text(content)
     try:

@@ -86,7 +86,7 @@ class KubernetesApi:
             connection.close()
         try:
             document = dict(json.loads(content))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise ApiError(f"{method} {path}: status {response.status}, and no JSON object") from None
         if response.status != http.client.OK:
             raise ApiError(f"{method} {path}: {document.get('message', response.status)}")

@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from string import Template
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 import structlog
@@ -57,7 +57,6 @@ COMMAND_EXIT_S: Final = 3.0
 """Time for an operator's command to print its result. It is killed when this container exits."""
 SUFFIX_BYTES: Final = 4
 
-T = TypeVar("T")
 
 log = structlog.get_logger(__name__)
 
@@ -273,7 +272,7 @@ class PodSetup:
         return self._environment.entropy.random_bytes(SUFFIX_BYTES).hex()
 
 
-def _read_json(path: Path, kind: type[T]) -> T:
+def _read_json[T](path: Path, kind: type[T]) -> T:
     try:
         return parse_json(read_file(path), kind)
     except ValueError as error:

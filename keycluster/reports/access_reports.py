@@ -210,7 +210,7 @@ async def policy_preview(
             return PolicyPreview(**asdict(page))
         extend(changes, page.changes)
         progress(len(changes))
-    preview = PolicyPreview(**asdict(first) | {"changes": tuple(changes), "next_marker": None})
+    preview = PolicyPreview(**asdict(replace(first, changes=tuple(changes), next_marker=None)))
     if all(row.type in ("root", "user") for row in changes):
         return preview
     gained, lost = list[PrincipalAccess](), list[PrincipalAccess]()

@@ -4,13 +4,11 @@ import time
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final, TypeVar
+from typing import Final
 
 from keycluster.client import errors
 from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire.access import FoundKey
-
-T = TypeVar("T")
 
 DAY_S: Final = 86_400
 RECENT_DAYS: Final = 30
@@ -36,7 +34,7 @@ def unknown(reason: str) -> LastUse:
     return LastUse(f"Unknown: {reason}", is_known=False)
 
 
-async def if_allowed(call: Awaitable[T]) -> T | None:
+async def if_allowed[T](call: Awaitable[T]) -> T | None:
     """Returns None if the caller lacks the permission."""
     try:
         return await call

@@ -45,7 +45,7 @@ class Permissions:
     Unlike `possible`, it omits access that conditions limit to particular organisations, users or roles.
     """
 
-    def add(self, other: "Permissions", *, is_certain: bool) -> None:
+    def add(self, other: Permissions, *, is_certain: bool) -> None:
         for action, keys in other.possible.items():
             self.possible[action] |= keys
         for action, keys in other.certain.items() if is_certain else ():

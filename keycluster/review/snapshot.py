@@ -70,7 +70,7 @@ async def read_snapshot(client: RegionOperations, progress: Progress) -> Snapsho
         progress(f"Read the access keys of {number:,} of {len(users):,} users")
         try:
             snapshot.access_keys += await _access_keys(client, arn)
-        except (AccessDeniedException, NoSuchEntityException):  # It may also have just been renamed or deleted.
+        except AccessDeniedException, NoSuchEntityException:  # It may also have just been renamed or deleted.
             snapshot.unreadable_users += 1
     async for keys in client.paginate(client.search_keys, detailed=True, limit=KEYS_PER_PAGE):
         for key in keys.keys:

@@ -359,7 +359,7 @@ class _Connection(ConnectionHandler):
                 return credential.caller(self._source, secure=bool(self._origin.tls_version))
             clock = self._server.clock if serving else None  # Only a serving node's clock is near the median.
             credential = service.verifier.verify(signed, now=now, find=self._server.dispatch.credential, clock=clock)
-        except (UnrecognizedClientException, InvalidSignatureException):
+        except UnrecognizedClientException, InvalidSignatureException:
             if not serving:  # This node's view of the access keys may be stale.
                 raise service.unavailable(signed.headers) from None
             raise

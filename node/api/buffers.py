@@ -24,7 +24,7 @@ class BufferBudget:
     def count(self) -> int:
         return self.known.count + self.unauthenticated_count
 
-    def unauthenticated_hold(self, buffer: "ConnectionBuffer", growth: int) -> None:
+    def unauthenticated_hold(self, buffer: ConnectionBuffer, growth: int) -> None:
         """Records that an unauthenticated connection's `buffer` changed by `growth` bytes, which may be negative.
 
         Beyond the limit, connections are closed until the total fits, largest buffer first. Raises ThrottlingException

@@ -14,7 +14,6 @@ that doesn't read its responses.
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVarTuple
 
 import trio
 
@@ -23,8 +22,6 @@ from keycluster.node.api.connections import ConnectionDeadlines
 from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.limits import READ_BYTES, ServerLimits
 from keycluster.node.audit.gate import Leave, Released
-
-Arguments = TypeVarTuple("Arguments")
 
 
 class ConnectionHandler(ABC):
@@ -81,18 +78,18 @@ class ConnectionHandler(ABC):
         self._is_over = True
         self._listening.cancel()
 
-    def _in_turn(self, work: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
+    def _in_turn[*Arguments](self, work: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
         """Sets the work that `proceed` will schedule, and pauses reading until `_free` or `_end` is called. Call it
         from `take`."""
         self.is_busy = True
         self._work = partial(self._step, work, *arguments)
 
-    def _later(self, send: Callable[[*Arguments, Released], None], *arguments: *Arguments) -> Leave:
+    def _later[*Arguments](self, send: Callable[[*Arguments, Released], None], *arguments: *Arguments) -> Leave:
         """Returns a callback for when the responses' audit records are on disk. It calls `send` with `arguments` and
         the responses."""
         return lambda released: self._step(send, *arguments, released)
 
-    def _step(self, work: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
+    def _step[*Arguments](self, work: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
         """Runs `work` in the current task, unless the connection is closed. Exceptions are passed to `listen`."""
         if self._is_over:
             return

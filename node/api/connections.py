@@ -33,7 +33,7 @@ _PROPAGATED: Final[tuple[type[BaseException], ...]] = (
     KeyboardInterrupt,
     SystemExit,
 )
-"""The exceptions that aren't a connection's bugs. Python 3.11's `split` would reject a compiled predicate."""
+"""The exceptions that aren't a connection's bugs."""
 
 log = structlog.get_logger(__name__)
 

@@ -20,7 +20,7 @@ credential's id and version, not a decision.
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Final, NewType, TypeVar, cast
+from typing import Any, Final, NewType, cast
 
 import msgspec
 import trio
@@ -93,8 +93,6 @@ from keycluster.node.operations.handlers.iam.sessions import caller_of
 from keycluster.node.operations.handlers.multi_region.replicas import CROSS_REGION_WRITES, wait_for_other_region
 from keycluster.node.operations.registry import HANDLERS, request_type
 from keycluster.node.system.suspension import WatchedClock
-
-T = TypeVar("T")
 
 SETTLES_SECONDS: Final = 3.0
 ARCHIVE_WAIT_SECONDS: Final = 3.0
@@ -395,7 +393,7 @@ class Dispatch:
             except NotSettledYet as early:
                 await self._settled(waiting, early.index)
 
-    async def _handle(self, waiting: PendingRequest, handler: Callable[[], T]) -> T:
+    async def _handle[T](self, waiting: PendingRequest, handler: Callable[[], T]) -> T:
         """Runs a handler through the scheduler. Whenever the handler requests a slow computation, runs that in a worker
         thread and then reruns the handler."""
         account, slices, archive_wait_s = waiting.caller.account, 0, 0.0

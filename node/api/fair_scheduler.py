@@ -19,7 +19,7 @@ only if it has to drive.
 from collections import OrderedDict
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import outcome
 import trio
@@ -33,7 +33,6 @@ SHARED_SECONDS: Final = 1.0
 """Accounts count as competing for the event loop for this long after it has switched from one account's work to
 another's. Expensive requests are charged only then."""
 
-T = TypeVar("T")
 _Work = Callable[[], Any]
 _Asker = trio.lowlevel.Task | trio.Nursery
 """The owner of a piece of work: the task that waits for it, or the nursery of its connection."""
@@ -75,7 +74,7 @@ class FairScheduler:
     def waiting(self) -> int:
         return sum(map(len, self._lines.values()))
 
-    async def run(self, account: str, work: Callable[[], T]) -> T:
+    async def run[T](self, account: str, work: Callable[[], T]) -> T:
         """Runs `work` and returns its result. Queues it if other work is waiting or this turn's time is used up.
 
         An account's quotas on connections and requests in flight bound its queue (`quota.py`). A cancelled task
@@ -88,7 +87,7 @@ class FairScheduler:
                 return await self._run(account, work)
         return await self._run(account, work)
 
-    async def _run(self, account: str, work: Callable[[], T]) -> T:
+    async def _run[T](self, account: str, work: Callable[[], T]) -> T:
         if self._is_driven:
             found = await self._wait_in_line(account, work)
             if found is not None:
@@ -146,14 +145,14 @@ class FairScheduler:
         cancelled."""
         self._drive_from(account, work)
 
-    def _drive_from(self, account: str, work: Callable[[], T]) -> T:
+    def _drive_from[T](self, account: str, work: Callable[[], T]) -> T:
         self._spent, self._began = 0.0, None
         try:
             return self._timed(account, work)
         finally:
             self._drive()
 
-    def _timed(self, account: str, work: Callable[[], T]) -> T:
+    def _timed[T](self, account: str, work: Callable[[], T]) -> T:
         began = self._now()
         self._payer, self.is_batch = account, False
         self._cpu_began = self._cpu_time() if account in self._debts else None
@@ -199,7 +198,7 @@ class FairScheduler:
             self._lines[account] = line  # Move to the back of the round.
         return account, asker, work
 
-    async def _wait_in_line(self, account: str, work: _Work) -> "outcome.Outcome[Any] | None":
+    async def _wait_in_line(self, account: str, work: _Work) -> outcome.Outcome[Any] | None:
         """Queues the work and returns its outcome. Returns None if this task was chosen to run the queue, starting with
         its own work."""
         task = trio.lowlevel.current_task()

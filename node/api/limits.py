@@ -67,7 +67,7 @@ class ServerLimits:
     """Total time that the HTTP requests from one socket read may wait, for example for a leader. AWS's SDKs time out
     after 60 s."""
 
-    def for_unsigned(self) -> "ServerLimits":
+    def for_unsigned(self) -> ServerLimits:
         """Returns the limits of a native connection without an access key, which are those of unsigned HTTP."""
         return replace(
             self,

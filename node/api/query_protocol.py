@@ -16,7 +16,7 @@ import re
 from binascii import a2b_qp
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Final, Generic, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -34,7 +34,6 @@ NAME_TOLD_MAX: Final = 64
 MALFORMED_TEXT: Final = "The form can't be read"
 NUMBERING_TEXT: Final = "List members must be numbered from 1, without gaps"
 
-T = TypeVar("T", bound=Shape)
 Fields = dict[str, "str | Fields"]
 """A form's fields, nested by the parts of their names: `{"Tags": {"member": {"1": {"Key": "team", …}}}}`."""
 
@@ -106,7 +105,7 @@ def _put(fields: Fields, parts: list[str], value: str) -> None:
     fields[name] = value
 
 
-class FormDecoder(Generic[T]):
+class FormDecoder[T: Shape]:
     """Decodes a form's fields into one request type. On invalid input it raises the same errors as `StrictDecoder`."""
 
     def __init__(self, kind: type[T]) -> None:
@@ -135,15 +134,15 @@ def _reader(hint: Any) -> _Reader:
     return _structure_reader(hint) if issubclass(hint, msgspec.Struct) else _as_it_is
 
 
-def _as_it_is(field: "str | Fields") -> Any:
+def _as_it_is(field: str | Fields) -> Any:
     return field
 
 
-def _number(field: "str | Fields") -> Any:
+def _number(field: str | Fields) -> Any:
     return int(field) if isinstance(field, str) and _INTEGER.fullmatch(field) else field
 
 
-def _boolean(field: "str | Fields") -> Any:
+def _boolean(field: str | Fields) -> Any:
     return field == "true" if field in ("true", "false") else field
 
 
@@ -152,7 +151,7 @@ def _structure_reader(kind: type[msgspec.Struct]) -> _Reader:
     hints = get_type_hints(kind)
     readers = {field.encode_name: _reader(hints[field.name]) for field in msgspec.structs.fields(kind)}
 
-    def read(field: "str | Fields") -> Any:
+    def read(field: str | Fields) -> Any:
         if isinstance(field, str):
             return field
         return {name: read_member(field[name]) for name, read_member in readers.items() if name in field}
@@ -161,7 +160,7 @@ def _structure_reader(kind: type[msgspec.Struct]) -> _Reader:
 
 
 def _list_reader(read_member: _Reader) -> _Reader:
-    def read(field: "str | Fields") -> Any:
+    def read(field: str | Fields) -> Any:
         if not field:  # botocore encodes an empty list as an empty string.
             return []
         members = field.get("member") if isinstance(field, dict) else None

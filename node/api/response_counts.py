@@ -63,7 +63,7 @@ class ResponseCounts:
     def add(self, counted: CountsReport) -> None:
         """Adds the counts from another process of the node."""
         for operation, more in counted.times.items():
-            self.times[operation] = list(map(add, self.times.get(operation, repeat(0.0)), more))
+            self.times[operation] = list(map(add, self.times.get(operation, repeat(0.0)), more, strict=False))
         for operation, code, count in counted.refused:
             self.refused[operation, code] += count
 

@@ -23,7 +23,7 @@ from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from hashlib import sha256
 from operator import itemgetter
-from typing import Final, Generic, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import Final, NamedTuple, NoReturn, Protocol
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -84,9 +84,6 @@ class HasSecret(Protocol):
         ...
 
 
-C = TypeVar("C", bound=HasSecret)
-
-
 class SignedRequest:
     """An HTTP request as received. Header names are lower case, values are trimmed, and repeated headers are merged.
 
@@ -120,7 +117,7 @@ class _AuthorizationHeader:
     values_of: Callable[[Mapping[bytes, bytes]], bytes | tuple[bytes, ...]]
 
 
-class _SigningKey(NamedTuple, Generic[C]):
+class _SigningKey[C: HasSecret](NamedTuple):
     """The signing state derived from a credential's secret for one day."""
 
     credential: C
@@ -130,7 +127,7 @@ class _SigningKey(NamedTuple, Generic[C]):
     session_token: bytes
 
 
-class Verifier(Generic[C]):
+class Verifier[C: HasSecret]:
     """Verifies the signatures for one service. `decoy` is a random secret used in place of an unknown access key's.
 
     A client's Authorization headers on one day usually differ only in the signature, so their parsed forms are cached.
@@ -395,7 +392,7 @@ def _date_header(headers: Mapping[bytes, bytes]) -> bytes:
     date = headers.get(b"date", b"")
     try:
         return parsedate_to_datetime(date.decode()).astimezone(UTC).strftime("%Y%m%dT%H%M%SZ").encode()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return date
 
 

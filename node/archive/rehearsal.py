@@ -64,6 +64,6 @@ def _open_secrets(state: StateReader, keyring: Keyring) -> int:
             try:
                 if secret.sealed:  # Deleted material, and material in an HSM, is empty.
                     unsealed(secret, keyring)
-            except (TokenInvalid, GenerationUnknown):
+            except TokenInvalid, GenerationUnknown:
                 raise BackupRefused(f"a secret in table {row.table.name} can't be decrypted") from None
     return keys

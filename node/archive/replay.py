@@ -156,7 +156,7 @@ class Replay:
         decisions = {entry.index: entry.index in voids for entry in entries}
         try:
             self._state.apply(entries, partial(apply_as_decided, self._apply_entry, decisions))
-        except (StoreError, OSError):
+        except StoreError, OSError:
             raise
         except Exception as bug:  # noqa: BLE001  # The operator still needs a way to restore the earlier entries.
             reason = f"this release can't apply the entries {entries[0].index} to {entries[-1].index}"

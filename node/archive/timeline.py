@@ -108,7 +108,7 @@ class Timeline:
             raise failures[0]
         return set(filter(None, keys))
 
-    async def _pages(self, directory: str, after: str) -> AsyncGenerator[list[str], None]:
+    async def _pages(self, directory: str, after: str) -> AsyncGenerator[list[str]]:
         while page := await self.first_names(directory, after=after, count=PAGE_NAMES):
             yield page
             if len(page) < PAGE_NAMES:

@@ -22,7 +22,7 @@ from functools import partial
 from math import inf
 from operator import attrgetter
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import structlog
@@ -39,9 +39,6 @@ from keycluster.node.audit.packing import ChainHead, Companion, PackedFile, Pack
 from keycluster.node.audit.spool import Spool
 from keycluster.node.audit.summaries.late_files import late_among
 from keycluster.node.audit.summaries.layout import file_summary_name, late_mark_name
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 EVERY_S: Final = 300.0
 """Default delivery interval, about the same as CloudTrail's."""
@@ -349,7 +346,7 @@ class Delivery:
                 packed = await self._packed_files({one: before[one] for one in unpacked}, is_batch=is_batch)
                 if is_batch and not is_announced:
                     await run(partial(self._batches.save, segments))
-            except (_SegmentBlocked, OSError):
+            except _SegmentBlocked, OSError:
                 self._alone.update(segments)  # One bad segment, or a full disk, must not keep all records here.
                 self._packed.pop(unpacked, None)
                 raise
@@ -492,7 +489,7 @@ class Delivery:
         raise _SegmentBlocked(f"they couldn't be announced to the region within {ANNOUNCE_S_MAX:.0f} s")
 
 
-async def _upload_each(items: Sequence[T], upload: Callable[[T], Awaitable[R]]) -> list[R]:
+async def _upload_each[T, R](items: Sequence[T], upload: Callable[[T], Awaitable[R]]) -> list[R]:
     """Runs a few uploads concurrently, and starts no more after a failure. The results are in any order."""
     left, results, failures = iter(items), list[R](), list[ObjectStoreFailed]()
 
@@ -513,7 +510,7 @@ async def _upload_each(items: Sequence[T], upload: Callable[[T], Awaitable[R]]) 
     return results
 
 
-async def _in_time(request: Callable[[], Awaitable[T]]) -> T:
+async def _in_time[T](request: Callable[[], Awaitable[T]]) -> T:
     with trio.move_on_after(STORE_S_MAX):
         return await request()
     raise ObjectStoreFailed(f"no response within {STORE_S_MAX:.0f} s")

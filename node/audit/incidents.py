@@ -83,7 +83,7 @@ class IncidentRecorder:
         try:
             await self._trail.kept()
             is_announced = await self._delivery.flush() and await self._signer.announcements.tell()
-        except (RecordNotDurable, OSError):
+        except RecordNotDurable, OSError:
             return
         if is_announced and await self._signer.digests.sign_now(AccountId(NOBODY)):
             await carry_out(self._consensus, self._node, ForgetIncident(incident))

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -55,8 +55,6 @@ from keycluster.node.audit.summaries.merge_schedule import DAY_HOURS
 from keycluster.node.concurrency.actors import PendingReply
 from keycluster.node.config import NodeConfig
 
-T = TypeVar("T")
-
 log = structlog.get_logger(__name__)
 
 PAGE_S: Final = 0.4
@@ -95,7 +93,7 @@ class ReportParts(Struct, frozen=True):
     status: ReportStatus
     parts: dict[str, bytes]
 
-    def part(self, name: str, kind: type[T]) -> T | None:
+    def part[T](self, name: str, kind: type[T]) -> T | None:
         content = self.parts.get(name)
         return None if content is None else msgspec.msgpack.decode(zlib.decompress(content), type=kind)
 

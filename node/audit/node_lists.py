@@ -27,5 +27,5 @@ def decode_node_list(content: bytes) -> dict[str, ListedNode]:
     """Returns an empty list for any other content."""
     try:
         return msgspec.json.decode(content, type=dict[str, ListedNode])
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return {}

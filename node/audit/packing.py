@@ -162,7 +162,7 @@ def pack(question: PackRequest) -> PackResult:
     )
 
 
-def _limit_summaries(builders: Collection["_FileBuilder"]) -> None:
+def _limit_summaries(builders: Collection[_FileBuilder]) -> None:
     """Gives up the largest summaries, so that an account which invents key names costs the others nothing."""
     while sum(builder.summary_memory for builder in builders) > FILE_MEMORY_MAX:
         max(builders, key=attrgetter("summary_memory")).summary = None
@@ -193,7 +193,7 @@ class _FileBuilder:
         self._times: list[int] = []
 
     @cached_property
-    def _compressor(self) -> "zlib._Compress":
+    def _compressor(self) -> zlib._Compress:
         return zlib.compressobj(COMPRESSION, wbits=_GZIP)
 
     @property

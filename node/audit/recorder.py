@@ -320,7 +320,7 @@ class AuditRecorder:
             if len(encoded) > WHOLE_BYTES_MAX and not record.truncated:
                 record = truncate(record)
                 encoded = _ENCODER.encode(record)
-        except (OverflowError, UnicodeEncodeError):  # A number or string that JSON can encode and msgpack can't.
+        except OverflowError, UnicodeEncodeError:  # A number or string that JSON can encode and msgpack can't.
             record = replace(record, parameters=(), shown=None, message="", is_minimal=True)
             encoded = _ENCODER.encode(record)
         self._spool.put(charged, encoded)

@@ -47,13 +47,13 @@ class Space:
     bytes: int = 0
     inodes: int = 0
 
-    def __add__(self, other: "Space") -> "Space":
+    def __add__(self, other: Space) -> Space:
         return Space(self.bytes + other.bytes, self.inodes + other.inodes)
 
-    def __sub__(self, other: "Space") -> "Space":
+    def __sub__(self, other: Space) -> Space:
         return Space(self.bytes - other.bytes, self.inodes - other.inodes)
 
-    def exceeds(self, other: "Space") -> bool:
+    def exceeds(self, other: Space) -> bool:
         return self.bytes > other.bytes or self.inodes > other.inodes
 
 

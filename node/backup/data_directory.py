@@ -36,7 +36,7 @@ def read_recovery_key(data: Path, disk: Disk) -> RecoveryKeyRecord:
         raise BackupRefused("the region had no recovery key: only the node's own seal opens this directory")
     try:
         return decode_record(row, RecoveryKeyRecord)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise BackupRefused("its state is damaged") from None
 
 
@@ -54,7 +54,7 @@ def opened_folder(data: Path, key: OpenRecoveryKey, *, region: str, environment:
             generations = open_generations(record, key, region=region, entropy=environment.entropy)
             keyring = Keyring(region, dict(generations), generations[-1][0])
             is_authentic = open_authentication_key(record, keyring) == key.authentication_key
-        except (WrapError, TokenInvalid, GenerationUnknown, ValueError, IndexError):
+        except WrapError, TokenInvalid, GenerationUnknown, ValueError, IndexError:
             is_authentic = False
         if not is_authentic:
             raise BackupRefused(f"it can't be decrypted: it was modified, or doesn't belong to region {region}")

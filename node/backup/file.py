@@ -42,7 +42,7 @@ class BackupFile:
     head: BackupHead
 
     @classmethod
-    def read(cls, path: Path, disk: Disk, *, progress: Progress = _untold) -> "BackupFile":
+    def read(cls, path: Path, disk: Disk, *, progress: Progress = _untold) -> BackupFile:
         """Verifies everything that can be verified without a key. Blocking. Raises `BackupRefused` or OSError."""
         prefix = disk.read_at(path, 0, PREFIX_BYTES)
         beginning = disk.read_at(path, 0, PREFIX_BYTES + head_length(prefix))

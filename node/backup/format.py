@@ -77,7 +77,7 @@ class BackupHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
         return -(-self.snapshot_bytes // PART_BYTES)
 
     @property
-    def origin(self) -> "BackupOrigin":
+    def origin(self) -> BackupOrigin:
         return BackupOrigin(self.region, self.region_id, self.recovery_key)
 
 
@@ -188,7 +188,7 @@ def read_head(beginning: bytes) -> BackupHead:
     """Decodes the header from the bytes that `begin_backup` returned. Raises `BackupRefused`."""
     try:
         head = _heads.decode(beginning[PREFIX_BYTES:])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         raise BackupRefused("its header is damaged") from None
     if encode(head) != beginning[PREFIX_BYTES:]:
         raise BackupRefused("its header is damaged")
@@ -211,7 +211,7 @@ def open_backup(beginning: bytes, key: OpenRecoveryKey, *, entropy: Entropy) -> 
         raise BackupRefused(f"it needs the shares of recovery key {head.recovery_key}, but these belong to {given}")
     try:
         secrets = _secrets.decode(entropy.unwrap(head.wrapped, key_pair=key.key_pair, info=_wrap_info(head.region)))
-    except (WrapError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except WrapError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         raise BackupRefused("it can't be decrypted: its header was modified") from None
     return secrets, part_cipher(secrets.fresh, key.authentication_key, beginning, LABEL)
 

@@ -14,14 +14,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Generic, TypeVar
 
 import structlog
 import trio
 
 from keycluster.cluster.backoff import Backoff
-
-M = TypeVar("M")
 
 RESTART_FIRST_S = 0.05  # Too short to notice, but keeps an actor that always fails from using up a core.
 RESTART_LONGEST_S = 5.0
@@ -44,7 +41,7 @@ class MailboxFull(Exception):
     """The actor is overloaded. The sender must drop the message or return a throttling error to its own caller."""
 
 
-class Mailbox(Generic[M]):
+class Mailbox[M]:
     """A bounded queue into one actor. `tell` never waits. Only the actor itself calls `take_all`."""
 
     def __init__(self, *, capacity: int) -> None:
@@ -72,7 +69,7 @@ class Mailbox(Generic[M]):
         return taken
 
 
-class PendingReply(Generic[M]):
+class PendingReply[M]:
     """A future for the response to one request: the actor sets it once, and the requesting task waits for it."""
 
     __slots__ = ("_answer", "_answered")

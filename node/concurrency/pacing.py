@@ -9,7 +9,7 @@ takes a very slow node, on which links' calls would otherwise time out.
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -19,7 +19,6 @@ PAUSE_S_MAX: Final = 2.0
 RESPONSE_DELAY_S_MAX: Final = 2.0
 """The longest delay of a page for another region. It is well below the timeout of a link's calls."""
 
-T = TypeVar("T")
 
 _paused_until = trio.lowlevel.RunVar[float]("scans are paused until", default=-math.inf)
 
@@ -41,7 +40,7 @@ async def pause_scan(shortest_s: float = 0.0) -> None:
         await trio.sleep(seconds)
 
 
-async def paced_response(read_page: Callable[[], T]) -> T:
+async def paced_response[T](read_page: Callable[[], T]) -> T:
     """Returns a page of another region's scan, after a pause that slows the scan to this node's pace.
 
     The part of the pause beyond `RESPONSE_DELAY_S_MAX` is dropped. Otherwise it would add up, and stall local scans.

@@ -29,7 +29,7 @@ class SharedCounters:
         self._others = others
         self._resource = resource
 
-    def of(self, resource: str) -> "SharedCounters":
+    def of(self, resource: str) -> SharedCounters:
         """Returns the counters for another resource, stored in the same rows."""
         return ALONE if self._own is None else SharedCounters(self._own, self._others, f"{self._resource}/{resource}")
 

@@ -6,13 +6,11 @@ split over many small batches. This is like PostgreSQL's `commit_delay`, but the
 """
 
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 
 from keycluster.node.concurrency.actors import Mailbox
-
-Item = TypeVar("Item")
 
 CONCURRENT_MIN: Final = 5
 """With fewer concurrent commands there is little to share, and none is delayed."""
@@ -20,7 +18,7 @@ DELAY_S_PER_COMMAND: Final = 0.001
 DELAY_S_MAX: Final = 0.020
 
 
-class CommitDelay(Generic[Item]):
+class CommitDelay[Item]:
     """Takes batches from a queue. Each waits for as many commands as were in flight when the previous one began."""
 
     def __init__(self, queue: Mailbox[Item], *, in_flight: Callable[[], int]) -> None:

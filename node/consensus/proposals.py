@@ -454,7 +454,7 @@ class Proposals:
             except ProposalsFull:
                 self._fail(batch, ProposalFailure.THROTTLED)
                 continue
-            except (NotLeader, HandingOver, NoClusterTime):
+            except NotLeader, HandingOver, NoClusterTime:
                 self._fail(batch, ProposalFailure.MOVED)
                 continue
             term = self._replica.core.term

@@ -8,7 +8,7 @@ stalls. Audit records can't be written either, so no requests are served (`node/
 import errno
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 import trio
@@ -23,7 +23,6 @@ LOW_INODES: Final = 100_000
 LOW_INODES_SHARE: Final = 10
 """They are also warned if fewer than `LOW_INODES` are free, and less than 1/`LOW_INODES_SHARE` of all."""
 
-T = TypeVar("T")
 
 log = structlog.get_logger(__name__)
 
@@ -38,7 +37,7 @@ class StoreExecutor:
         self._inodes = Inodes(0, 0)
         self._held_up = 0
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Runs `work` and returns its result, retrying while the disk is full. Any other error propagates."""
         try:
             return await self._disk.run(work)
@@ -47,7 +46,7 @@ class StoreExecutor:
                 raise
         return await self._repeat(work)
 
-    async def _repeat(self, work: Callable[[], T]) -> T:
+    async def _repeat[T](self, work: Callable[[], T]) -> T:
         if not self._held_up:
             log.warning("the disk is full: this node can't write until space is freed", folder=str(self._folder))
         self._held_up += 1

@@ -11,13 +11,11 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 
 from keycluster.cluster.schema.commands import Caller, caller_of
-
-Item = TypeVar("Item")
 
 UNITS_IN_LOG: Final = 32
 """Cost units (`command_cost.py`) that one account may have in the log. Other accounts thus wait for at most one of its
@@ -58,7 +56,7 @@ def line_of(holder: str, command: bytes, *, operators: bool) -> str:
 
 
 @dataclass(slots=True, eq=False)
-class _AccountQueue(Generic[Item]):
+class _AccountQueue[Item]:
     units: int = 0
     """Cost of this account's commands in flight."""
     waiting: deque[tuple[int, Item]] = field(default_factory=deque)
@@ -68,7 +66,7 @@ class _AccountQueue(Generic[Item]):
     """Time at which the account's full burst allowance is restored, if it sends nothing more."""
 
 
-class AccountWriteQueues(Generic[Item]):
+class AccountWriteQueues[Item]:
     """Queues items by account and releases each by calling `go`. The caller must bound the queues and start `run`."""
 
     def __init__(

@@ -76,7 +76,7 @@ def wait_for_seal(config: HasSeal, disk: Disk, *, report: Callable[[str], None] 
 
 
 def _retry(
-    seals: SealConfig, unsealer: Unsealer, passphrase: "_PassphraseInput", report: Callable[[str], None]
+    seals: SealConfig, unsealer: Unsealer, passphrase: _PassphraseInput, report: Callable[[str], None]
 ) -> tuple[SealConfig, Seal]:
     backoff = Backoff(first_s=RETRY_FIRST_S, longest_s=RETRY_LONGEST_S)
     logged, logged_at = "", 0.0
@@ -126,7 +126,7 @@ class _PassphraseInput:
             poll = select.poll()
             poll.register(descriptor, select.POLLIN)
             return seal if poll.poll(seconds * 1_000) else None
-        except (OSError, SealError):
+        except OSError, SealError:
             return seal  # `read` raises the error.
 
     def read(self, seal: SealConfig) -> bytes:

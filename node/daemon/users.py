@@ -20,11 +20,11 @@ class Identity:
     groups: tuple[int, ...]
 
     @classmethod
-    def current(cls) -> "Identity":
+    def current(cls) -> Identity:
         return cls(os.getuid(), os.getgid(), tuple(os.getgroups()))
 
     @classmethod
-    def of_owner(cls, file: os.stat_result) -> "Identity":
+    def of_owner(cls, file: os.stat_result) -> Identity:
         try:
             user = pwd.getpwuid(file.st_uid)
         except KeyError:  # A container's user may have no entry. The file's group could be root's.

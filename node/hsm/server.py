@@ -111,7 +111,7 @@ class _Connection:
                     return
         except FrameMalformed as reason:
             await self._send([Reply(0, True, Failure(HsmCode.INVALID, str(reason), False))])
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return
 
     async def _receive(self) -> bytes:
@@ -153,18 +153,20 @@ class _Connection:
             replies += await self._use(uses)
         if key_uses:
             answers = await self._commands.use_keys(self._client, [request for _, request in key_uses])
-            replies += map(_reply, [number for number, _ in key_uses], answers)
+            replies += map(_reply, [number for number, _ in key_uses], answers, strict=True)
         if replies:
             await self._send(replies)
 
     async def _use(self, uses: Sequence[_PendingUse], deadline: float = inf) -> list[Reply[HsmMessage | Failure]]:
         numbers, requests, request_ids = zip(*uses, strict=True)
-        return list(map(_reply, numbers, await self._commands.use(self._client, requests, request_ids, deadline)))
+        return list(
+            map(_reply, numbers, await self._commands.use(self._client, requests, request_ids, deadline), strict=True)
+        )
 
     async def _use_slowly(self, uses: Sequence[_PendingUse], deadline: float) -> None:
         try:
             await self._send(await self._use(uses, deadline))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             self._nursery.cancel_scope.cancel()  # A part of the frame may have been sent.
         finally:
             self._batches.release()
@@ -185,7 +187,7 @@ class _Connection:
     async def _answer_slowly(self, asked: _PendingRequest) -> None:
         try:
             await self._answer(asked)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return
         finally:
             self._slow -= 1

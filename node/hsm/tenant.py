@@ -79,7 +79,7 @@ class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
     certificate: bytes
     private_key: bytes
     rotations: tuple[Fact, ...] = ()
-    proposed: "ProposedRotation | None" = None
+    proposed: ProposedRotation | None = None
     is_rotating: bool = False
     retired_keys: tuple[bytes, ...] = ()
 
@@ -95,11 +95,11 @@ class ProposedRotation(Struct, frozen=True, array_like=True):
     private_key: bytes
     """The new CA's key."""
     member: NodeId
-    earlier: "tuple[ProposedRotation, ...]" = ()
+    earlier: tuple[ProposedRotation, ...] = ()
     """The earlier attempts at this rotation. A slow member may still accept one of them."""
 
     @property
-    def attempts(self) -> "tuple[ProposedRotation, ...]":
+    def attempts(self) -> tuple[ProposedRotation, ...]:
         return (*self.earlier, msgspec.structs.replace(self, earlier=()))
 
     def __repr__(self) -> str:
@@ -125,7 +125,7 @@ class Tenant:
         first = content_of(self.rotations[0], Rotation).retired_ca if self.rotations else self.ca
         return CaChain(first, self.rotations)
 
-    def rotated(self, record: Fact, private_key: bytes) -> "Tenant":
+    def rotated(self, record: Fact, private_key: bytes) -> Tenant:
         """Returns the officer's credentials as they will be after the CA rotation that `record` describes.
 
         `private_key` is the new CA's key. The old CA's key is added to `retired_keys`.
@@ -134,7 +134,7 @@ class Tenant:
         retired_keys = (*self.retired_keys, self.authority.private_key)
         return Tenant(self.cluster_id, authority, (*self.rotations, record), None, True, retired_keys)
 
-    def earlier(self, ca: bytes) -> "Tenant | None":
+    def earlier(self, ca: bytes) -> Tenant | None:
         """Returns the officer's credentials as they were when `ca`, an earlier CA of the cluster, was current.
 
         Returns None if that CA's private key wasn't kept, as after a restore from a backup.
@@ -287,7 +287,7 @@ def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
         sealed = msgspec.msgpack.decode(open_bytes(read_sealed(folder, disk, OFFICER_NAME), seal), type=_Sealed)
     except SealedFileUnreadable as error:
         raise TenantMissing(str(error)) from None
-    except (SealError, msgspec.MsgspecError):
+    except SealError, msgspec.MsgspecError:
         raise TenantMissing(f"the passphrase doesn't open {folder / OFFICER_NAME}, or the file was changed") from None
     authority = Authority(AuthorityName.PEER, sealed.certificate, sealed.private_key)
     return Tenant(
@@ -322,7 +322,7 @@ def read_known(folder: Path, *, disk: Disk) -> KnownCluster:
         return KnownCluster(
             str(found["cluster_id"]), members, logs, tuple(map(_member_of, found.get("unconfirmed", ())))
         )
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         raise TenantMissing(f"{folder / MEMBERS_NAME} is malformed") from None
 
 

@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic
+from typing import Final
 
 import msgspec
 import trio
@@ -32,7 +32,7 @@ from keycluster.node.hsm.passwords import Passwords
 from keycluster.node.hsm.state.expiries import effective_expiry_s
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm.state.user_records import NO_EPOCH, U, account_permission, password_permission, stored_user
+from keycluster.node.hsm.state.user_records import NO_EPOCH, account_permission, password_permission, stored_user
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm_protocol.facts import content_of
 
@@ -57,7 +57,7 @@ CONFLICT_TEXT: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class UserSnapshot(Generic[U]):
+class UserSnapshot[U: UserFact]:
     """An HSM user's record as it was read at one moment.
 
     Updates use the snapshot for compare-and-swap: an update fails if the stored record no longer matches the snapshot.
@@ -81,7 +81,7 @@ class UserSnapshot(Generic[U]):
         return 0 if self.user is None else self.user.epoch
 
 
-class PasswordLogins(ABC, Generic[U]):
+class PasswordLogins[U: UserFact](ABC):
     """Manages passwords and lockouts for one kind of HSM user: service users such as `kmsuser`, or crypto users."""
 
     kind: FactKind

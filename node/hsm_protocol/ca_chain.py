@@ -30,7 +30,7 @@ class CaChain:
     records: tuple[Fact, ...] = ()
 
     @classmethod
-    def ending_in(cls, ca: bytes, records: Iterable[Fact], *, cluster_id: str) -> "CaChain":
+    def ending_in(cls, ca: bytes, records: Iterable[Fact], *, cluster_id: str) -> CaChain:
         """Builds the history of the HSM cluster's CAs from the records of CA rotations among `records`.
 
         Raises `RecordRefused` unless the last CA in that history is `ca`.
@@ -76,7 +76,7 @@ class CaChain:
     def id(self) -> bytes:
         return self.ids[-1]
 
-    def extended(self, records: Iterable[Fact], *, cluster_id: str) -> "CaChain":
+    def extended(self, records: Iterable[Fact], *, cluster_id: str) -> CaChain:
         """Returns this sequence of CAs, extended by the CA rotations in `records` that continue from its newest CA.
 
         Other records are ignored. Raises `RecordRefused` if such a rotation is invalid.

@@ -7,7 +7,7 @@ converge.
 import hashlib
 import re
 from collections.abc import Callable, Collection, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from cryptography.exceptions import InvalidSignature
@@ -64,7 +64,6 @@ KMIP_KEY: Final = b"keycluster/kmip\x01"
 """Name of the key that encrypts KMIP objects. Requests over the HSM link can't refer to it."""
 
 RecordId = tuple[FactKind, bytes]
-S = TypeVar("S", bound=Struct)
 
 _GENERATION: Final = re.compile(rb"/([1-9][0-9]{0,3})\Z")
 _SERIAL: Final = re.compile(rb"#([1-9][0-9]{0,17})")
@@ -183,11 +182,11 @@ def _check_key_name(fact: Fact) -> None:
         raise RecordRefused("a key record's name and content disagree about its device key")
 
 
-def content_of(fact: Fact, kind: type[S]) -> S:
+def content_of[S: Struct](fact: Fact, kind: type[S]) -> S:
     """Decodes a record's content. Raises `RecordRefused`."""
     try:
         return msgspec.msgpack.decode(fact.content, type=kind)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         raise RecordRefused(f"a record of kind {fact.kind.name} has malformed content") from None
 
 

@@ -8,7 +8,7 @@ import itertools
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
@@ -39,8 +39,6 @@ LOG_IN_S_MAX: Final = 30.0
 """Login timeout. An HSM node hashes passwords one at a time, and each can take seconds on a busy machine."""
 
 SEND_S_MAX: Final = 5.0
-
-M = TypeVar("M", bound=HsmMessage)
 
 
 class LinkLost(Exception):
@@ -84,7 +82,9 @@ class HsmLink:
         self.lost = trio.Event()
         """Set when the connection becomes unusable."""
 
-    async def ask(self, request: HsmRequest, response_type: type[M], *, deadline: float | None = None) -> M:
+    async def ask[M: HsmMessage](
+        self, request: HsmRequest, response_type: type[M], *, deadline: float | None = None
+    ) -> M:
         """Sends one request and returns its response. Raises `HsmRefusal` or `LinkLost`."""
         [given] = await self.ask_all([request], deadline=deadline)
         if isinstance(given, HsmRefusal):

@@ -215,7 +215,7 @@ def check_issued(certificate: bytes, *, authority_certificate: bytes, now: WallT
         may_serve = (
             ExtendedKeyUsageOID.SERVER_AUTH in issued.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
         )
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         may_serve = False
     if not may_serve:
         raise CertificateRefused("the certificate is not a server certificate")
@@ -235,7 +235,7 @@ def is_issued_by(certificate: bytes, authority_certificate: bytes) -> bool:
         if isinstance(key, rsa.RSAPublicKey) and key.public_numbers().e >> 33:
             return False
         _load(certificate).verify_directly_issued_by(authority)
-    except (InvalidSignature, ValueError, TypeError):
+    except InvalidSignature, ValueError, TypeError:
         return False
     return True
 

@@ -111,7 +111,7 @@ class IssuerKeyFetcher:
         sealed = discovery.bearer_token_sealed
         try:
             token = sealed and open_secret(self._keyring, Purpose.ISSUER_TOKEN, sealed, owner=url.encode())
-        except (GenerationUnknown, TokenInvalid):
+        except GenerationUnknown, TokenInvalid:
             raise FetchFailed("the leader can't decrypt the issuer's bearer token") from None
         return (await discover_keys(url, discovery, bearer_token=token.decode(), dial=self._dial)).keys
 

@@ -75,7 +75,7 @@ class HttpsClient:
             url = _redirected(url, response.location)
         raise FetchFailed(f"{address} redirects more than {REDIRECTS_MAX} times")
 
-    async def _exchange(self, address: str, url: str) -> "_Response":
+    async def _exchange(self, address: str, url: str) -> _Response:
         try:
             stream = await self.dial(address, self.ca_certificates)
         except DialError as error:
@@ -108,7 +108,7 @@ def _redirected(url: str, location: str) -> str:
         target = urljoin(url, location)
         if address_of(target) == address_of(url):
             return target
-    except (ValueError, FetchFailed):
+    except ValueError, FetchFailed:
         pass
     raise FetchFailed(f"{quoted(url)} redirects to {quoted(location)}: only https:// on the same host is followed")
 
@@ -155,7 +155,7 @@ async def _receive(stream: ByteStream, url: str) -> _Response:
         received += len(content)
         try:
             response.parser.feed_data(content)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             if not response.is_complete:
                 raise FetchFailed(f"{quoted(url)} sends a malformed HTTP response") from None
         if received > RESPONSE_BYTES_MAX or len(response.body) > BODY_BYTES_MAX:

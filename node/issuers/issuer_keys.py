@@ -9,7 +9,7 @@ import base64
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -31,8 +31,6 @@ _CURVES: Final[dict[str, ec.EllipticCurve]] = {
     "P-521": ec.SECP521R1(),
 }
 _PEM = re.compile(rb"-----BEGIN ([A-Z ]+)-----.+?-----END \1-----", re.DOTALL)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +66,7 @@ def read_key_set(content: bytes) -> KeySet:
     return _usable(_read_key, filter(_is_for_signatures, present))
 
 
-def _usable(read: Callable[[T], IssuerKey], entries: Iterable[T]) -> KeySet:
+def _usable[T](read: Callable[[T], IssuerKey], entries: Iterable[T]) -> KeySet:
     found, skipped = [], []
     for entry in entries:
         try:
@@ -90,7 +88,7 @@ def _read_pem(block: re.Match[bytes]) -> IssuerKey:
     try:
         is_certificate = block[1] == b"CERTIFICATE"
         key = x509.load_pem_x509_certificate(block[0]).public_key() if is_certificate else load_pem_public_key(block[0])
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         raise _Unusable(f"the file's {block[1][:40].decode().lower()} is not a valid public key") from None
     return _issuer_key(key, key_id="", algorithm="")
 
@@ -109,7 +107,7 @@ def _read_key(member: Mapping[str, Any]) -> IssuerKey:
         raise _unsupported(key_id)
     try:
         key = _public_key(member)
-    except (KeyError, TypeError, ValueError, UnsupportedAlgorithm):
+    except KeyError, TypeError, ValueError, UnsupportedAlgorithm:
         raise _Unusable(f"{_named(key_id)} is malformed") from None
     return _issuer_key(key, key_id=key_id, algorithm=algorithm)
 

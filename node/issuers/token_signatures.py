@@ -33,7 +33,7 @@ def load_public_key(encoded: bytes) -> PublicKey | None:
     """Parses a DER public key. Returns None if it is malformed, or of a type that can't sign tokens."""
     try:
         key = load_der_public_key(encoded)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return None
     return key if isinstance(key, PublicKey) else None
 

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -50,8 +50,6 @@ CONNECT_S_MAX: Final = 3.0
 PING_S_MAX: Final = 4.0
 CALL_S_MAX: Final = RESPOND_S_MAX + 2.0
 FOREIGN_CHARACTERS_MAX: Final = 400
-
-T = TypeVar("T")
 
 
 class LinkDown(Exception):
@@ -145,7 +143,7 @@ class LinkChannel:
             with trio.CancelScope(shield=True):
                 await connection.stream.aclose()
 
-    async def _with_failover(self, request: Callable[[_Connection], Awaitable[T]]) -> T:
+    async def _with_failover[T](self, request: Callable[[_Connection], Awaitable[T]]) -> T:
         """Sends a request to the linked region. Tries the open connection first, and then each known address once."""
         async with self._lock:
             link = self.link
@@ -164,7 +162,7 @@ class LinkChannel:
                         reason, is_refusal = f"{address}: {failure}", failure.is_refusal
             raise LinkDown(reason)
 
-    async def _attempt(self, address: str, request: Callable[[_Connection], Awaitable[T]]) -> T:
+    async def _attempt[T](self, address: str, request: Callable[[_Connection], Awaitable[T]]) -> T:
         is_done = False
         try:
             self._connection = self._connection or await self._connect(address)
@@ -172,7 +170,7 @@ class LinkChannel:
             self.last_contact, is_done = self._consensus.cluster_time(), True
         except trio.TooSlowError:
             raise _AttemptFailed("no response in time") from None
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             raise _AttemptFailed("the connection was lost") from None
         except (DialError, AddressMalformed) as error:
             raise _AttemptFailed(str(error).removeprefix(f"{address} ")) from None

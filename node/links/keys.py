@@ -52,7 +52,7 @@ def open_link_keys(link: LinkRecord, keyring: Keyring) -> tuple[Ed25519PrivateKe
 def is_signed(keys: LinkKeys, signature: bytes, content: bytes) -> bool:
     try:
         Ed25519PublicKey.from_public_bytes(keys.signing).verify(signature, content)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

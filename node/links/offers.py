@@ -97,7 +97,7 @@ def _parse(text: str) -> Offer:
         signed = urlsafe_b64decode(text.removeprefix(PREFIX))
         content, signature = signed[:-SIGNATURE_BYTES], signed[-SIGNATURE_BYTES:]
         offer = msgspec.msgpack.decode(content, type=Offer)
-    except (binascii.Error, ValueError, msgspec.MsgspecError, RecursionError):
+    except binascii.Error, ValueError, msgspec.MsgspecError, RecursionError:
         raise damaged from None
     if not is_signed(offer.keys, signature, SIGNATURE_LABEL + content):
         raise damaged

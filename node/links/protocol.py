@@ -131,7 +131,7 @@ class Session:
         self._received += 1
         try:
             return _decoder.decode(signed.content)
-        except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+        except msgspec.MsgspecError, RecursionError, UnicodeDecodeError:
             raise MessageRejected("a signed message is malformed") from None
 
     def _signed(self, side: Side, sequence: int, content: bytes) -> bytes:

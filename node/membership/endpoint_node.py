@@ -20,7 +20,7 @@ class EndpointNode:
     """The metrics URL, if the node is known to run on this machine."""
 
     @classmethod
-    def of(cls, config: NodeConfig, *, pid: int | None) -> "EndpointNode":
+    def of(cls, config: NodeConfig, *, pid: int | None) -> EndpointNode:
         """Builds the entry from a node's configuration. `pid` is set if the node is known to run on this machine."""
         metrics = None if pid is None or config.metrics is None else f"http://{config.metrics.listen}/metrics"
         return cls(

@@ -20,7 +20,7 @@ A *preview* may precede the join. It has the same form, with the bodies `Preview
 import hashlib
 import hmac
 from enum import IntEnum
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
@@ -146,8 +146,6 @@ class _Proven(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     proof: Annotated[bytes, Meta(min_length=PROOF_BYTES, max_length=PROOF_BYTES)]
 
 
-BodyType = TypeVar("BodyType", JoinRequest, Admission, PreviewRequest, Preview)
-
 _encoder = msgspec.msgpack.Encoder()
 _proven: msgspec.msgpack.Decoder[_Proven] = msgspec.msgpack.Decoder(_Proven)
 _requests: msgspec.msgpack.Decoder[JoinRequest] = msgspec.msgpack.Decoder(JoinRequest)
@@ -232,17 +230,19 @@ def _open(payload: bytes) -> _Proven:
         raise JoinMalformed(f"the message is too long ({len(payload)} bytes)")
     try:
         proven = _proven.decode(payload)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         raise JoinMalformed("not a join message") from None
     if _encoder.encode(proven) != payload:  # Requiring the canonical encoding rules out hidden extra bytes.
         raise JoinMalformed("the message is not canonically encoded")
     return proven
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[BodyType], body: bytes) -> BodyType:
+def _decode[BodyType: (JoinRequest, Admission, PreviewRequest, Preview)](
+    decoder: msgspec.msgpack.Decoder[BodyType], body: bytes
+) -> BodyType:
     try:
         decoded = decoder.decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         raise JoinMalformed("not a join message") from None
     if encode(decoded) != body:
         raise JoinMalformed("the message is not canonically encoded")

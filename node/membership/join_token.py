@@ -85,7 +85,7 @@ def parse_join_token(text: str) -> JoinToken:
         # Re-encoding verifies the checksum, the order and lengths of all parts, and Base64's unused trailing bits.
         if format_join_token(token) == text:
             return token
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         pass
     raise JoinTokenMalformed from None
 

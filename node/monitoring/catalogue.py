@@ -23,26 +23,26 @@ TAKEN: Final = ""
 
 
 def _one(
-    name: str, text: str, read: "Callable[[MetricsSnapshot], float | None]", *, kind: Kind = Kind.GAUGE
-) -> "Metric[MetricsSnapshot]":
+    name: str, text: str, read: Callable[[MetricsSnapshot], float | None], *, kind: Kind = Kind.GAUGE
+) -> Metric[MetricsSnapshot]:
     """Defines a metric without labels. It is omitted while its value is None."""
 
-    def values(seen: "MetricsSnapshot") -> Mapping[Labels, float | Times]:
+    def values(seen: MetricsSnapshot) -> Mapping[Labels, float | Times]:
         value = read(seen)
         return {} if value is None else {(): value}
 
     return Metric(PREFIX + name, text, kind, (), values)
 
 
-def _of_archive(name: str, text: str, read: "Callable[[ArchiveStatus], float | None]") -> "Metric[MetricsSnapshot]":
+def _of_archive(name: str, text: str, read: Callable[[ArchiveStatus], float | None]) -> Metric[MetricsSnapshot]:
     return _one(name, text, lambda seen: None if seen.archive is None else read(seen.archive))
 
 
-def _inspected(name: str, text: str, read: "Callable[[NodeInspection], float]") -> "Metric[MetricsSnapshot]":
+def _inspected(name: str, text: str, read: Callable[[NodeInspection], float]) -> Metric[MetricsSnapshot]:
     return _one(name, text, lambda seen: None if seen.condition.inspection is None else read(seen.condition.inspection))
 
 
-def _count(name: str, text: str, read: "Callable[[MetricsSnapshot], float]") -> "Metric[MetricsSnapshot]":
+def _count(name: str, text: str, read: Callable[[MetricsSnapshot], float]) -> Metric[MetricsSnapshot]:
     return _one(name, text, read, kind=Kind.COUNTER)
 
 
@@ -50,14 +50,14 @@ def _each(
     name: str,
     text: str,
     labels: Labels,
-    read: "Callable[[MetricsSnapshot], Mapping[Labels, float | Times]]",
+    read: Callable[[MetricsSnapshot], Mapping[Labels, float | Times]],
     *,
     kind: Kind = Kind.GAUGE,
-) -> "Metric[MetricsSnapshot]":
+) -> Metric[MetricsSnapshot]:
     return Metric(PREFIX + name, text, kind, labels, read)
 
 
-def _requests(seen: "MetricsSnapshot") -> Iterator[tuple[Labels, float]]:
+def _requests(seen: MetricsSnapshot) -> Iterator[tuple[Labels, float]]:
     for api, counted in seen.apis.items():
         for operation, times in counted.answers.times.items():
             yield (api, operation, TAKEN), sum(times[:-1])

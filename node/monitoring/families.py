@@ -13,13 +13,13 @@ from prometheus_client.registry import Collector
 
 from keycluster.cluster.environment import ProcessUsage
 from keycluster.node.api.latency_buckets import BOUNDS_S
-from keycluster.node.monitoring.metric import Kind, Metric, Snapshot, Times
+from keycluster.node.monitoring.metric import Kind, Metric, Times
 from keycluster.node.system.process_usage import own_usage, start_time, total
 
 NO_CHILDREN: Final = ProcessUsage()
 
 
-def family(metric: Metric[Snapshot], seen: Snapshot) -> Family:
+def family[Snapshot](metric: Metric[Snapshot], seen: Snapshot) -> Family:
     if metric.kind is Kind.HISTOGRAM:
         histogram = HistogramMetricFamily(metric.name, metric.text, labels=metric.labels)
         for labels, times in metric.read(seen).items():

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Generic, TypeVar
 
 
 class Kind(StrEnum):
@@ -15,11 +14,10 @@ class Kind(StrEnum):
 Labels = tuple[str, ...]
 Times = list[float]
 """Histogram values in the layout of `ResponseCounts.times`: a count per bucket, then the sum."""
-Snapshot = TypeVar("Snapshot")
 
 
 @dataclass(frozen=True, slots=True)
-class Metric(Generic[Snapshot]):
+class Metric[Snapshot]:
     """A Prometheus metric family: values that share a name and differ in their labels."""
 
     name: str

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import Any, BinaryIO, Final
 
 import obstore
 import structlog
@@ -53,7 +53,6 @@ ORDER_SAMPLE: Final = 500
 REPEATS_MAX: Final = 10_000
 """A listing that repeats this many names goes in circles."""
 
-T = TypeVar("T")
 Progress = Callable[[int], None]
 """A progress callback, called with the number of bytes transferred so far, possibly from another thread."""
 
@@ -126,7 +125,7 @@ class S3Bucket:
 
         return await self._request(get)
 
-    async def _request(self, call: Callable[..., T], *arguments: object, **options: object) -> T:
+    async def _request[T](self, call: Callable[..., T], *arguments: object, **options: object) -> T:
         return await self._client.run(partial(self._client.request, call, *arguments, **options))
 
     # Large files, directly below the bucket's prefix.

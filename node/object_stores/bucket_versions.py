@@ -72,7 +72,7 @@ class FirstVersions(S3Bucket):
         )
         return headers.get(KEY_HEADER)
 
-    async def _versions(self, after: str = "") -> AsyncGenerator[_Version, None]:
+    async def _versions(self, after: str = "") -> AsyncGenerator[_Version]:
         prefix = f"{self._bucket.prefix}/".lstrip("/")
         marker, used = (after and prefix + after, ""), set[tuple[str, str]]()
         while marker not in used:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -23,8 +23,6 @@ from keycluster.cluster.environment import (
     ObjectTooLarge,
     StoredObject,
 )
-
-T = TypeVar("T")
 
 REQUEST_S_MAX: Final = 50.0
 METADATA_SUFFIX: Final = ".metadata.json"
@@ -90,7 +88,7 @@ class DirectoryStore:
         self._disk.remove(path)
         self._disk.remove_folder(path.parent)
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         try:
             with trio.move_on_after(REQUEST_S_MAX):
                 return await self._disk.run(work)

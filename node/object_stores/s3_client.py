@@ -26,7 +26,7 @@ from hashlib import sha256
 from http import HTTPStatus
 from http.client import HTTPException, responses
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 from urllib.parse import quote, urlencode
 from urllib.request import HTTPHandler, OpenerDirector, Request, UnknownHandler
 
@@ -47,8 +47,6 @@ from keycluster.host.dialling.trust import load_authorities, trusting
 from keycluster.host.files import read_file
 from keycluster.host.text import read_text
 from keycluster.node.object_stores.s3_route import choose_route
-
-T = TypeVar("T")
 
 CONNECT_S_MAX: Final = 10.0
 REQUEST_S_MAX: Final = 50.0
@@ -132,7 +130,7 @@ class S3Client:
         if not callable(variables):
             self._store()
 
-    async def run(self, work: Callable[[], T], *, requests: int = 1) -> T:
+    async def run[T](self, work: Callable[[], T], *, requests: int = 1) -> T:
         """Runs `work`, which makes this many large requests, in a thread. Raises `ObjectStoreFailed`.
 
         A cancelled caller returns immediately, but the request may still complete.
@@ -148,7 +146,7 @@ class S3Client:
             raise ObjectStoreFailed(str(error)) from None
         raise ObjectStoreFailed(f"no response within {seconds:.0f} s")
 
-    def request(self, call: Callable[..., Any], *arguments: object, **options: object) -> Any:
+    def request[T](self, call: Callable[..., T], *arguments: object, **options: object) -> T:
         """Calls a function whose first argument is an `obstore` client. Use it within `run`. Raises as `ask` does."""
         try:
             return ask(partial(call, self._store(), *arguments, **options))
@@ -287,15 +285,15 @@ def _open_store(bucket: Bucket, environment: Mapping[str, str], request_s_max: f
         )
     except OSError as error:
         raise ObjectStoreUnfit(f"{bucket}: AWS_CA_BUNDLE: {error.strerror}: {error.filename}") from None
-    except (BaseError, ValueError):
+    except BaseError, ValueError:
         raise ObjectStoreUnfit(f"{bucket}: AWS_CA_BUNDLE is not a file of PEM certificates") from None
 
 
-def ask(request: Callable[[], T]) -> T:
+def ask[T](request: Callable[[], T]) -> T:
     """Runs an `obstore` call. Raises `AlreadyExistsError`, `FileNotFoundError` or `ObjectStoreFailed`."""
     try:
         return request()
-    except (AlreadyExistsError, FileNotFoundError, ObjectStoreFailed, ObjectTooLarge):
+    except AlreadyExistsError, FileNotFoundError, ObjectStoreFailed, ObjectTooLarge:
         raise
     except BaseException as error:  # noqa: BLE001  # A Rust panic is not an Exception, and must not crash the node.
         if found := _STATUS.search(str(error)):

@@ -7,11 +7,9 @@ from contextlib import closing
 from functools import partial
 from http import HTTPStatus
 from http.client import HTTPS_PORT, HTTPConnection, HTTPResponse, HTTPSConnection
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.error import URLError
 from urllib.request import HTTPSHandler, Request
-
-T = TypeVar("T")
 
 _RECEIVE_BYTES: Final = 1 << 16
 
@@ -69,7 +67,7 @@ class _NestedSocket:
         except ssl.SSLEOFError:  # As `SSLSocket` does, because many servers close without an alert.
             return b""
 
-    def _complete(self, step: Callable[[], T]) -> T:
+    def _complete[T](self, step: Callable[[], T]) -> T:
         while True:
             try:
                 return step()

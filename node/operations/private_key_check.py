@@ -36,7 +36,7 @@ def answer(asked: bytes) -> bytes:
     try:
         key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
         return pkcs8(_rebuilt(spec, key))
-    except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):
+    except ValueError, TypeError, UnsupportedAlgorithm, InternalError:
         return b""
 
 

@@ -2,7 +2,7 @@
 
 import ctypes
 from ctypes import byref, c_char, c_char_p, c_ubyte, c_ulong, c_void_p
-from typing import Any, Final, TypeAlias, Union
+from typing import Any, Final
 
 from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES, GCM_NONCE_BYTES, GCM_TAG_BYTES, Hash
 from keycluster.cluster.wire.pkcs11 import CKD, CKG, CKM, CKZ, FUNCTIONS
@@ -11,8 +11,8 @@ LABEL_BYTES: Final = 32
 OUTPUT_BYTES: Final = 16 << 10
 """Initial size of the output buffer, enough for the HSM link's largest payload. The buffer grows on demand."""
 
-Value: TypeAlias = Union[bool, int, bytes, "Template"]
-Template: TypeAlias = tuple[tuple[int, Value], ...]
+type Value = bool | int | bytes | Template
+type Template = tuple[tuple[int, Value], ...]
 
 
 class _Version(ctypes.Structure):
@@ -101,7 +101,7 @@ _HASHES: Final = {
 }
 
 
-def _with_parameters(type_: int, parameters: "ctypes.Structure | ctypes.Array[c_ubyte]") -> Mechanism:
+def _with_parameters(type_: int, parameters: ctypes.Structure | ctypes.Array[c_ubyte]) -> Mechanism:
     mechanism = Mechanism(type_, ctypes.addressof(parameters), ctypes.sizeof(parameters))
     mechanism.kept_alive = parameters  # The structure holds only the address.
     return mechanism

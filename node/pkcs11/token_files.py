@@ -81,7 +81,7 @@ def _token_folder(variables: Mapping[str, str]) -> Path | None:
         return None
     try:
         lines = Path(configuration).read_text(encoding="utf-8").splitlines()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return None
     settings = (line.partition("=") for line in lines)
     folder = next((value.strip() for name, _, value in settings if name.strip() == FOLDER_SETTING), "")

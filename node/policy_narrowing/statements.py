@@ -60,7 +60,7 @@ class Statement:
     """The unique ids of all users and roles in the policies that are being intersected, by ARN."""
 
     @classmethod
-    def read(cls, written: dict[str, Any], partition: str, meter: Meter) -> "Statement":
+    def read(cls, written: dict[str, Any], partition: str, meter: Meter) -> Statement:
         element = "NotAction" if "NotAction" in written else "Action"
         own = [action for action in strings(written[element]) if action.partition(":")[0].lower() in _SERVICES]
         matcher = matches_any([(glob(action.lower()),) for action in own], meter)
@@ -97,7 +97,7 @@ class Statement:
             written.setdefault("Condition", {}).setdefault(operator, {})[key] = _one_or_list(values)
         return written
 
-    def is_within(self, other: "Statement", meter: Meter) -> bool:
+    def is_within(self, other: Statement, meter: Meter) -> bool:
         """Whether `other` applies to every request that this statement applies to. False if that isn't certain."""
         if self.excludes_principals or other.excludes_principals:
             everybody = frozenset({EVERYBODY})
@@ -106,7 +106,7 @@ class Statement:
             return self == other or (is_same and mine.is_within(theirs, meter))
         return self in self.intersect(other, meter)
 
-    def intersect(self, other: "Statement", meter: Meter) -> Iterator["Statement"]:
+    def intersect(self, other: Statement, meter: Meter) -> Iterator[Statement]:
         """Yields statements that apply only where both do. Neither may have NotPrincipal, which an Allow never has."""
         actions = self.actions & other.actions
         if not actions:
@@ -136,12 +136,12 @@ class Statement:
             if limited is not None:
                 yield replace(common, principals=frozenset({("AWS", root)}), conditions=limited)
 
-    def except_for(self, user_id: str) -> "Statement":
+    def except_for(self, user_id: str) -> Statement:
         """Returns a statement that doesn't apply to the principal with this `aws:userid`."""
         test = ("StringNotEquals", USER_ID)
         return replace(self, conditions=self.conditions | {test: self.conditions.get(test, frozenset()) | {user_id}})
 
-    def without_action(self, action: str) -> "Statement":
+    def without_action(self, action: str) -> Statement:
         """Returns a statement with the other actions of the same service."""
         service = action.partition(":")[0]
         left = frozenset(one for one in self.actions if one.startswith(f"{service}:")) - {action}

@@ -1,16 +1,13 @@
 """An ordered, bidirectional channel of msgpack frames between two processes of a node."""
 
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 import trio
 
 from keycluster.cluster.environment import ByteStream, SendRest
 from keycluster.cluster.wire.frames import FrameSplitter, frame
-
-In = TypeVar("In")
-Out = TypeVar("Out")
 
 FRAME_BYTES_MAX: Final = 64 << 20
 READ_BYTES: Final = 65_536
@@ -19,7 +16,7 @@ _ENDED: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class Link(Generic[In, Out]):
+class Link[In, Out]:
     """One end of a channel between two processes. `run` must be running while messages are sent.
 
     The send queue is bounded by its users, not by the link: each RPC has one response, only one `Follow` is in flight

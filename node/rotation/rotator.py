@@ -59,6 +59,6 @@ class Rotator:
             return None
         try:
             return next_command(self._consensus.view, now=now, keyring=self._keyring, entropy=self._entropy)
-        except (TokenInvalid, GenerationUnknown, KmsError):
+        except TokenInvalid, GenerationUnknown, KmsError:
             self._is_stuck = True
             return None

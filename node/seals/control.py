@@ -121,7 +121,7 @@ def call(node: socket.socket, request: Request) -> tuple[SealStatus, ...]:
     try:
         node.send(msgspec.msgpack.encode(request))
         response = msgspec.msgpack.decode(node.recv(MESSAGE_BYTES_MAX), type=Response)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         raise SealError("the running node didn't respond: check its log and `keycluster seal list`") from None
     if response.error:
         raise SealError(response.error)

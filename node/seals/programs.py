@@ -254,7 +254,7 @@ def _run(
 
 
 def _communicate(
-    process: "subprocess.Popen[bytes]", given: bytes, *, seconds: float, output_max: int
+    process: subprocess.Popen[bytes], given: bytes, *, seconds: float, output_max: int
 ) -> tuple[bytes, bytes]:
     """Returns standard output and the end of standard error, once the program has exited or printed too much.
 

@@ -176,7 +176,7 @@ class NodeSecrets(Struct, frozen=True, array_like=True):
         """Returns a keyring with all of this node's domain key generations. It encrypts under the newest one."""
         return Keyring(self.region, dict(self.generations), self.generations[-1][0])
 
-    def with_generation(self, number: int, key: bytes) -> "NodeSecrets":
+    def with_generation(self, number: int, key: bytes) -> NodeSecrets:
         """Returns these secrets with one more generation. Write them to disk before the generation is used.
 
         Raises `SealError` if the node already has another key under that number: a generation never changes.
@@ -435,7 +435,7 @@ def parse_secrets(content: bytes) -> NodeSecrets:
     """
     try:
         secrets = _decoder.decode(content)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         raise SealError(f"{SEALED_NAME} was written by another version of keycluster") from None
     if secrets.version > KNOWN.newest:
         raise SealError(

@@ -138,7 +138,7 @@ class SealServer:
             seal = extended(self._file.seal, new, self._entropy) if isinstance(new, tuple) else new
             await self._disk.run(partial(self._file.begin_change, seal))
             results = await self._confirm(client, wanted)
-        except (SealError, OSError):
+        except SealError, OSError:
             await self._disk.run(self._file.abandon_change)
             await self._audit(replace(change, stage="abandoned"))
             raise

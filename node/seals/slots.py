@@ -100,7 +100,7 @@ def slots_of(sealed: bytes) -> tuple[Slot, ...]:
         if tag is not SealTag.SLOTS:
             return (Slot(_KINDS[tag].value, _KINDS[tag], b"", sealed),)
         slots: tuple[Slot, ...] = _SLOTS.decode(encoded)
-    except (SealError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except SealError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         raise SealError(f"no seal opens {SEALED_NAME}: the file was altered, or is from a later release") from None
     return slots
 

@@ -65,7 +65,7 @@ class SealConfig:
     timeout_seconds: int = TIMEOUT_SECONDS_DEFAULT
     directory: Path | None = field(default=None, compare=False)
     """The configuration file's directory, in which the seal's program runs."""
-    spares: tuple["SealConfig", ...] = ()
+    spares: tuple[SealConfig, ...] = ()
     """The node's other seals, in the order in which they are tried. Only the first seal has any."""
 
     def __post_init__(self) -> None:
@@ -73,7 +73,7 @@ class SealConfig:
             object.__setattr__(self, "name", self.kind.value)
 
     @classmethod
-    def of(cls, seals: Sequence["SealConfig"]) -> "SealConfig":
+    def of(cls, seals: Sequence[SealConfig]) -> SealConfig:
         """Combines single seals; the inverse of `each`. Raises `SealSettingError`."""
         if not 1 <= len(seals) <= SEALS_MAX:
             raise SealSettingError(f"seal: a node needs 1 to {SEALS_MAX} seals, not {len(seals)}")
@@ -86,7 +86,7 @@ class SealConfig:
         return replace(seals[0], spares=tuple(seals[1:]))
 
     @property
-    def each(self) -> tuple["SealConfig", ...]:
+    def each(self) -> tuple[SealConfig, ...]:
         """All of the node's seals, each without spares."""
         return (replace(self, spares=()), *self.spares)
 

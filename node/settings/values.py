@@ -4,7 +4,6 @@ import json
 import re
 from enum import StrEnum
 from pathlib import Path
-from typing import TypeVar
 
 from keycluster.cluster.environment import Bucket
 from keycluster.node.settings.toml_file import (
@@ -17,7 +16,6 @@ BUCKET_URL = re.compile(r"s3://([A-Za-z0-9][A-Za-z0-9._-]{1,62})(?:/([A-Za-z0-9/
 """Bucket URLs whose characters need no escaping in S3. Some S3-compatible servers allow capitals and _ in bucket names.
 """
 _URL = re.compile(r"[A-Za-z0-9+.-]+:/")
-E = TypeVar("E", bound=StrEnum)
 NAME_TEXT = "at most 64 ASCII letters, digits or _ . -, starting and ending with a letter or digit"
 
 
@@ -26,7 +24,7 @@ def check_name(place: str, value: str, allowed: re.Pattern[str], allowed_text: s
         raise ConfigError(f"{place}: {value[:100]!r} is not a valid name; use {allowed_text}")
 
 
-def one_of(place: str, value: str, choices: type[E]) -> E:
+def one_of[E: StrEnum](place: str, value: str, choices: type[E]) -> E:
     try:
         return choices(value)
     except ValueError:

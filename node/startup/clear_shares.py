@@ -51,7 +51,7 @@ def recorded_shares(config_file: Path) -> ClearShares | None:
         return msgspec.convert(json.loads(read_text(read_file(file))), ClearShares)
     except FileNotFoundError:
         return None
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+    except ValueError, RecursionError, msgspec.MsgspecError:
         raise OSError(errno.EINVAL, f"{file} is damaged: delete it once no share is on this machine") from None
 
 

@@ -3,14 +3,14 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from keycluster.node.config import NodeConfig
 
 if TYPE_CHECKING:  # A KMS node must not load an HSM node's code.
     from keycluster.node.hsm.config import HsmConfig
 
-Config: TypeAlias = "NodeConfig | HsmConfig"
+type Config = NodeConfig | HsmConfig
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

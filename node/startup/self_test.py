@@ -49,7 +49,7 @@ class SelfTest:
 
     def __init__(
         self,
-        inspector: "Inspector",
+        inspector: Inspector,
         tests: Sequence[Callable[[], Awaitable[object]]],
         dial_peers: Callable[[], Awaitable[Mapping[NodeId, str | None]]],
     ) -> None:

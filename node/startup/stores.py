@@ -53,7 +53,7 @@ def _check_bucket(table: str, bucket: Bucket, start: NextStart) -> Iterator[Find
             yield from _check_encryption(store, start)
 
 
-def _check_encryption(store: "S3Bucket", start: NextStart) -> Iterator[Finding]:
+def _check_encryption(store: S3Bucket, start: NextStart) -> Iterator[Finding]:
     key = trio.run(store.default_encryption_key) if start.writes_probe else None
     if key is not None and (is_own := start.is_own_key(key)) is not False:
         unknown = (
@@ -62,7 +62,7 @@ def _check_encryption(store: "S3Bucket", start: NextStart) -> Iterator[Finding]:
         yield Finding(f"archive.objects: {cycle_text(store, key) if is_own else unknown}", is_error=bool(is_own))
 
 
-async def _contact(table: str, store: "S3Bucket", writes_probe: bool) -> list[Finding]:
+async def _contact(table: str, store: S3Bucket, writes_probe: bool) -> list[Finding]:
     from keycluster.node.object_stores.bucket import PROBE_NAME  # noqa: PLC0415  # It needs the extra `s3`.
 
     findings = []

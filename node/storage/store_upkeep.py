@@ -43,7 +43,7 @@ log = structlog.get_logger(__name__)
 class VerifiableStore(Protocol):
     database: Database
 
-    def verification(self) -> Generator[None, None, None]:
+    def verification(self) -> Generator[None]:
         """Verifies the store in steps, of which only the first blocks. Raises `StoreDamaged`."""
         ...
 

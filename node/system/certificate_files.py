@@ -151,7 +151,7 @@ def _parse(paths: CertificatePaths, chain_pem: bytes, key_pem: bytes) -> _Certif
 def _parse_chain(path: Path, pem: bytes) -> list[x509.Certificate]:
     try:
         certificates = x509.load_pem_x509_certificates(pem)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise CertificateUnusable(f"{path} is incomplete, or has no certificate in PEM format") from None
     # The parser skips a last block that is cut off, and clients would then miss an intermediate certificate.
     if re.search(rb"^-", re.split(rb"-----END [A-Z0-9 ]+-----", pem)[-1], re.MULTILINE):
@@ -165,6 +165,6 @@ def _parse_key(path: Path, pem: bytes) -> bytes:
         key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise CertificateUnusable(f"{path} is encrypted: the node needs the key without a passphrase") from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise CertificateUnusable(f"{path} is incomplete, or has no supported private key in PEM format") from None
     return key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())

@@ -52,7 +52,7 @@ class _Inheritance(msgspec.Struct, frozen=True):
 class RealChild:
     """Implements `Child` for an operating system process."""
 
-    def __init__(self, process: "subprocess.Popen[bytes]", stream: PlainStream, opened: ExitStack) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], stream: PlainStream, opened: ExitStack) -> None:
         """`opened` holds the child's resources, and is closed once the process has exited."""
         self.pid = process.pid
         self.stream = stream

@@ -1,8 +1,9 @@
 """Reads the key exchange groups from a TLS 1.3 ClientHello (RFC 8446, 4.1.2), to spare the server a costly one.
 
-OpenSSL takes the first group for which the client has sent a key share. In OpenSSL 3.0, P-384 costs a server several
-times as much as a whole handshake with P-256. Python's `ssl` can't set an order of groups, only a single one. So the
-server reads the ClientHello first, and then chooses between two contexts. OpenSSL still parses and checks all of it.
+Which group OpenSSL takes depends on its version and configuration: 3.0 takes the client's first key share whatever the
+server prefers, and later ones may ask for P-384 although they were offered X25519. P-384 can cost a server several
+times as much as a whole handshake with P-256. So the server reads the ClientHello first, and then uses a context that
+allows only the chosen group. OpenSSL still parses and checks all of it.
 """
 
 import ssl
@@ -13,8 +14,8 @@ from typing import Final
 
 P256: Final = 23
 X25519: Final = 29
-CHEAP: Final = frozenset({P256, X25519, 0x11EB, 0x11EC})
-"""The groups with which a server's key exchange takes well under a millisecond: these two, also with ML-KEM-768."""
+CHEAP: Final = {0x11EC: "X25519MLKEM768", 0x11EB: "SecP256r1MLKEM768", X25519: "X25519", P256: "P-256"}
+"""The groups with which a server's key exchange takes well under a millisecond, with their names in OpenSSL."""
 POST_QUANTUM_FROM: Final = 0x0200
 """IANA's numbers for elliptic curves and finite fields are below this, and those for ML-KEM and its hybrids above."""
 
@@ -49,34 +50,29 @@ def groups_in(received: bytes) -> Groups | None:
         extensions = _tagged_vectors(_vector(hello, position, 2)[0])
         groups, _ = _vector(extensions[_SUPPORTED_GROUPS], 0, 2)
         shares = _tagged_vectors(_vector(extensions[_KEY_SHARE], 0, 2)[0])
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return None
     if (record_end, hello_end) != (len(received), len(record)) or len(groups) > 2 * ITEMS_MAX:
         return None
     return Groups(frozenset(int.from_bytes(groups[at : at + 2]) for at in range(0, len(groups), 2)), tuple(shares))
 
 
-def should_use_p256(client: Groups | None, server: Groups | None) -> bool:
-    """Whether the server should insist on P-256, although that usually takes one more round trip.
+def cheap_group(client: Groups | None, server: Groups | None) -> int | None:
+    """Returns the group that the server should insist on, or None to leave the choice to OpenSSL.
 
-    It never does so if the two have a post-quantum group in common, or if either doesn't allow P-256.
+    It is post-quantum if the two have such a group in common. One that the client has sent no key share for takes one
+    more round trip.
     """
     if client is None or server is None:
-        return False
+        return None
     common = client.supported & server.supported
-    if P256 not in common or max(common) >= POST_QUANTUM_FROM:
-        return False
-    return next((group for group in client.shared if group in common), None) not in CHEAP
-
-
-def is_cheap(client: Groups | None, server: Groups | None) -> bool:
-    """Whether the key exchange for this hello is cheap, whichever of its key shares the server takes."""
-    return client is not None and server is not None and server.supported.intersection(client.shared) <= CHEAP
+    usable = {group for group in common if group >= POST_QUANTUM_FROM} or common
+    return next((group for group in (*client.shared, *CHEAP) if group in usable and group in CHEAP), None)
 
 
 @cache
 def system_groups() -> Groups | None:
-    """Returns the groups that this machine's OpenSSL and its configuration allow. `ssl` has no function for that."""
+    """Returns the groups that this machine's OpenSSL and its configuration allow. `ssl` gives only their names."""
     hello = ssl.MemoryBIO()
     with suppress(ssl.SSLError):
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello, server_hostname="a").do_handshake()

@@ -66,6 +66,6 @@ def run_git(folder: Path, *words: str) -> str:
             timeout=GIT_S_MAX,
             check=True,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return done.stdout.decode(errors="replace").strip()

@@ -43,7 +43,7 @@ def open_process(pid: int) -> int:
     return _opened(_libc.syscall(*map(ctypes.c_long, (_PIDFD_OPEN, pid, 0))))
 
 
-async def wait_for_end(child: "subprocess.Popen[bytes]") -> int:
+async def wait_for_end(child: subprocess.Popen[bytes]) -> int:
     """Waits for the child to exit and returns its exit status. Uses a pidfd or polls, so it needs no thread."""
     while not IS_LINUX and child.poll() is None:  # noqa: ASYNC110
         await trio.sleep(_POLL_S)

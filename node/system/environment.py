@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 import outcome
 import trio
@@ -54,7 +54,6 @@ from keycluster.node.system.operating_system import IS_LINUX, sync_data, sync_fi
 if TYPE_CHECKING:
     from keycluster.node.object_stores.bucket import S3Bucket
 
-T = TypeVar("T")
 
 DISK_THREADS_MAX = 8
 """The limit on concurrent blocking disk calls: for the log, the state and a snapshot, and some for small files. It
@@ -139,7 +138,7 @@ class RealEntropy:
                 return WRAP_SUITE.decrypt(wrapped, key, info)
             hybrid = MLKEM768X25519PrivateKey(MLKEM768PrivateKey.from_seed_bytes(lattice), key)
             return HYBRID_SUITE.decrypt(wrapped, hybrid, info)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise WrapError("the wrapped key does not open") from None
 
 
@@ -174,7 +173,7 @@ class RealDisk:
     def vfs(self) -> str | None:
         return None
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         # Like `trio.to_thread`, but without renaming the thread twice per call and without an event loop iteration
         # before it starts. That saves 0.1 ms of 0.25 ms of CPU time, and every response waits for the disk.
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -192,12 +191,12 @@ class RealDisk:
             is_abandoned = self._abandons
             return trio.lowlevel.Abort.SUCCEEDED if is_abandoned else trio.lowlevel.Abort.FAILED
 
-        def end(result: "outcome.Outcome[T]") -> None:
+        def end(result: outcome.Outcome[T]) -> None:
             self._limiter.release_on_behalf_of(holder)
             if not is_abandoned:
                 trio.lowlevel.reschedule(task, result)
 
-        def deliver(result: "outcome.Outcome[T]") -> None:
+        def deliver(result: outcome.Outcome[T]) -> None:
             with suppress(trio.RunFinishedError):  # Only abandoned work can outlive the event loop.
                 loop.run_sync_soon(end, result)
 
@@ -397,7 +396,7 @@ class MountedDisk(RealDisk):
         super().__init__(abandons=True)
         self._require_mount = require_mount
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         def if_mounted() -> T:
             self._require_mount()
             return work()
@@ -427,7 +426,7 @@ def real_environment(variables: Renewable[Mapping[str, str]] = os.environ) -> En
     )
 
 
-def open_bucket(bucket: Bucket, variables: Renewable[Mapping[str, str]] = os.environ, **options: float) -> "S3Bucket":
+def open_bucket(bucket: Bucket, variables: Renewable[Mapping[str, str]] = os.environ, **options: float) -> S3Bucket:
     """Opens a bucket without connecting, and imports the S3 client only now. Raises `ObjectStoreUnfit`."""
     try:
         from keycluster.node.object_stores.bucket import S3Bucket  # noqa: PLC0415

@@ -159,7 +159,7 @@ class HandshakeScheduler:
         token = trio.lowlevel.current_trio_token()
         limiter = trio.CapacityLimiter(1)  # Other threads mustn't delay this one, nor the other way round.
 
-        def wake(task: trio.lowlevel.Task, result: "outcome.Outcome[bool]") -> None:
+        def wake(task: trio.lowlevel.Task, result: outcome.Outcome[bool]) -> None:
             token.run_sync_soon(trio.lowlevel.reschedule, task, result)
 
         def drain() -> None:
@@ -212,7 +212,7 @@ class StepQueue:
         else:
             await self._runner.park()
 
-    def run_next(self, wake: Callable[[trio.lowlevel.Task, "outcome.Outcome[bool]"], None]) -> float | None:
+    def run_next(self, wake: Callable[[trio.lowlevel.Task, outcome.Outcome[bool]], None]) -> float | None:
         """Runs one step, and passes its caller and result to `wake`. Returns its CPU time, or None if none waits."""
         with self._lock:
             if not self._waiting:

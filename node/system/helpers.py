@@ -6,7 +6,6 @@ import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from importlib import import_module
-from typing import TypeVar
 
 import trio
 
@@ -14,8 +13,6 @@ from keycluster.cluster.environment import HelperFailed
 from keycluster.node.system.memory_budget import jobs_max
 from keycluster.node.system.operating_system import IS_LINUX, allowed_cores
 from keycluster.node.system.resources import usable_memory
-
-T = TypeVar("T")
 
 HELPER_VARIABLES = ("PATH", "PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH")
 """The only environment variables that a helper process inherits: those that locate Python and its modules. The others
@@ -42,7 +39,7 @@ class RealHelpers:
     def cores(self) -> int:
         return allowed_cores()
 
-    async def compute(self, work: Callable[[], T]) -> T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         return await trio.to_thread.run_sync(work)
 
     async def run(self, module: str, question: bytes) -> bytes:

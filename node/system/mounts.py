@@ -47,5 +47,5 @@ def _recorded(config_file: Path) -> dict[str, str]:
         return msgspec.json.decode(file.read_bytes(), type=dict[str, str])
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError, msgspec.MsgspecError):
+    except OSError, ValueError, msgspec.MsgspecError:
         raise OSError(errno.EINVAL, f"{file} is unreadable: delete it, and run `keycluster setup`") from None

@@ -170,7 +170,7 @@ class RealNetwork:
         await self._serve(address, port, task_status, loopback_only=identity is None and not may_be_exposed)
 
     async def _serve(
-        self, address: str, port: "_Port", task_status: AddressReport, *, loopback_only: bool = False
+        self, address: str, port: _Port, task_status: AddressReport, *, loopback_only: bool = False
     ) -> None:
         if address in self._inlets:
             port.ended = self._inlets[address].ended
@@ -293,7 +293,7 @@ class _Port:
                     await self._handler(stream)
                 finally:
                     stream.close()
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError:
             pass
         finally:
             self.statistics.connections -= 1
@@ -319,7 +319,7 @@ class _Port:
                     if plain.peer_address != address:  # A PROXY header names the real source.
                         self._half_open.add(plain, scope)
                 stream = plain if self._tls is None else await self._shake(self._tls, plain, scope)
-            except (ssl.SSLError, trio.BrokenResourceError, CertificateRefused):
+            except ssl.SSLError, trio.BrokenResourceError, CertificateRefused:
                 pass
             finally:
                 self._half_open.discard(plain)

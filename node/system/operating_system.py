@@ -83,5 +83,5 @@ class SelectorPoller:
         self._selector.close()
 
 
-def open_poller() -> "select.epoll | SelectorPoller":
+def open_poller() -> select.epoll | SelectorPoller:
     return select.epoll() if IS_LINUX else SelectorPoller()

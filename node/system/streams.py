@@ -137,7 +137,7 @@ class PlainStream:
             raise trio.BrokenResourceError(f"receiving failed: {error.strerror}") from error
         return take(content) if content else False
 
-    def _wake_reader(self, result: "outcome.Outcome[bool]") -> None:
+    def _wake_reader(self, result: outcome.Outcome[bool]) -> None:
         reader = self._reader
         if reader is not None:  # Handling the bytes may have cancelled the waiting task.
             self._stop_reading(None)

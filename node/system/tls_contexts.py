@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from keycluster.cluster.environment import Renewable, TlsIdentity, Trusted, each_of, present
 from keycluster.host.dialling.trust import trusting
-from keycluster.node.system.client_hello import groups_in, is_cheap, should_use_p256, system_groups
+from keycluster.node.system.client_hello import CHEAP, cheap_group, groups_in, system_groups
 from keycluster.node.system.descriptors import transient_path
 
 CERTIFICATE_SESSIONS_MAX: Final = 32
@@ -47,7 +47,7 @@ class ServerContexts:
         self._client_ca = client_ca
         self._oldest = oldest
         self._made_for = self._wanted()
-        self._contexts = {False: self._make(only_p256=False)}  # By whether they allow only P-256.
+        self._contexts: dict[int | None, ssl.SSLContext] = {None: self._make(None)}  # By the only group they allow.
         self._authenticates_quickly = self._is_quick()
 
     def for_hello(self, received: bytes) -> tuple[ssl.SSLContext, int]:
@@ -57,14 +57,15 @@ class ServerContexts:
             self._made_for, self._contexts = wanted, {}
             self._authenticates_quickly = self._is_quick()
         groups = groups_in(received)
-        only_p256 = should_use_p256(groups, system_groups())
-        if only_p256 not in self._contexts or self._is_full(self._contexts[only_p256]):
+        group = cheap_group(groups, system_groups())
+        if group not in self._contexts or self._is_full(self._contexts[group]):
             try:
-                self._contexts[only_p256] = self._make(only_p256=only_p256)
+                self._contexts[group] = self._make(group)
             except OSError as error:  # Out of file descriptors. The next connection tries again.
                 raise trio.BrokenResourceError(f"the certificate can't be loaded: {error}") from error
-        short_steps = 2 if only_p256 else int(is_cheap(groups, system_groups()))  # A HelloRetryRequest is one more.
-        return self._contexts[only_p256], short_steps if self._authenticates_quickly else 0
+        if groups is None or group is None or not self._authenticates_quickly:
+            return self._contexts[group], 0
+        return self._contexts[group], 1 if group in groups.shared else 2  # A HelloRetryRequest is one more.
 
     def certificate(self) -> bytes:
         """Returns the port's current certificate."""
@@ -82,13 +83,13 @@ class ServerContexts:
         key = x509.load_der_x509_certificate(identity.certificate).public_key()
         return client_ca is None and isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1)
 
-    def _make(self, *, only_p256: bool) -> ssl.SSLContext:
+    def _make(self, group: int | None) -> ssl.SSLContext:
         identity, client_ca = self._made_for
         context = server_context(identity, oldest=self._oldest)
         if client_ca is not None:
             _require_certificate(context, client_ca)
-        if only_p256:
-            context.set_ecdh_curve("prime256v1")
+        if group is not None:
+            context.set_groups(CHEAP[group])
         return context
 
 

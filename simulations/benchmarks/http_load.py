@@ -5,7 +5,6 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from math import inf
@@ -40,8 +39,7 @@ def client_tls(group: str = X25519) -> ssl.SSLContext:
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    with suppress(ValueError, ssl.SSLError):  # Early releases of Python 3.11 can't select X25519.
-        context.set_ecdh_curve(group)
+    context.set_groups(group)
     return context
 
 
@@ -73,7 +71,7 @@ class _Connection:
             return
         try:
             content = self.socket.recv(READ_BYTES)
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return
         if not content:
             raise ConnectionError("the connection was closed")

@@ -77,7 +77,7 @@ class Connection:
             while self._unsent:
                 sent = self.socket.send(self._unsent)
                 self._unsent = self._unsent[sent:]
-        except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError:
             pass
 
     def receive(self) -> int:
@@ -88,7 +88,7 @@ class Connection:
                 if not content:
                     raise ConnectionError("the server closed the connection")
                 self._received += content
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             pass
         answers = self._count(self._received)
         if self._unsent:

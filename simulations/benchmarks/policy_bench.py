@@ -64,7 +64,7 @@ class _Case:
     aim: float | None
     key: str
     caller: _Caller
-    baseline: "_Case | None" = None
+    baseline: _Case | None = None
     """The case to compare with, if it isn't the user under the default policy."""
 
 
@@ -85,7 +85,7 @@ def measure_policies(
     return {"rows": [asdict(row) for row in rows]}
 
 
-def _row(case: _Case, pairs: list[tuple["_Loaded", "_Loaded"]]) -> PolicyRow:
+def _row(case: _Case, pairs: list[tuple[_Loaded, _Loaded]]) -> PolicyRow:
     default_us, measured_us = (_good([pair[side].node_us for pair in pairs]) for side in (0, 1))
     return PolicyRow(
         case.what,

@@ -204,7 +204,7 @@ def _outage(server: str, leader_pid: int, encrypt: Callable[[], object]) -> Outa
             raise ServerFailed(f"{server} doesn't recover from the loss of its leader")
         try:
             encrypt()
-        except (KeyclusterError, ServerFailed):
+        except KeyclusterError, ServerFailed:
             time.sleep(RETRY_S)
         else:
             now = time.perf_counter()

@@ -39,7 +39,7 @@ class Round:
     """The CPU time per request of the load generator, which shares the machine."""
 
     @staticmethod
-    def median(rounds: Sequence["Round"]) -> "Round":
+    def median(rounds: Sequence[Round]) -> Round:
         return Round(*map(statistics.median, zip(*map(astuple, rounds), strict=True)))
 
 

@@ -59,7 +59,7 @@ class SteadyResult:
 
     rate: float = 0.0
     """The calls per second that were due."""
-    intervals: list["SteadyResult"] = field(default_factory=list)
+    intervals: list[SteadyResult] = field(default_factory=list)
     """The latencies again, by the interval in which their calls were due."""
     interval_seconds: float = 0.0
     generator_share: float = 0.0

@@ -92,7 +92,7 @@ def compiled_if_it_pays(tell: Callable[[str], None], *, simulated_s: float) -> P
     try:
         _own_folder(target.parent)
         os.utime(target)
-    except (CannotCompile, OSError):
+    except CannotCompile, OSError:
         return None
     return target
 

@@ -34,10 +34,10 @@ class Origin:
     """The output of `git describe`, or the package's version."""
     versions: dict[str, str] = field(default_factory=dict)
 
-    def is_same_code(self, other: "Origin") -> bool:
+    def is_same_code(self, other: Origin) -> bool:
         return self.code_sha256 == other.code_sha256
 
-    def changes_to(self, now: "Origin") -> list[str]:
+    def changes_to(self, now: Origin) -> list[str]:
         """Returns the reasons why a run may differ under `now`. Fields that the replay file lacks aren't compared."""
         changes = []
         if self.code_sha256 and not self.is_same_code(now):

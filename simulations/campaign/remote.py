@@ -141,7 +141,7 @@ class _Submitted:
                     return
                 ready = self._wait(list(self.batches), return_when="FIRST_COMPLETED").done
             # Losing the scheduler cancels all futures.
-            except (asyncio.CancelledError, concurrent.futures.CancelledError, OSError):
+            except asyncio.CancelledError, concurrent.futures.CancelledError, OSError:
                 raise RemoteFailed("the scheduler is gone, and with it what it still had to do") from None
             for future in ready:
                 yield from self._received(future)

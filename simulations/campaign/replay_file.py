@@ -61,5 +61,5 @@ class ReplayFile:
             )
         except KeyError as missing:
             raise SpecMalformed(f"{NO_REPLAY_FILE}: it has no {missing.args[0]}") from None
-        except (TypeError, AttributeError):
+        except TypeError, AttributeError:
             raise SpecMalformed(f"{NO_REPLAY_FILE}: its versions or failures aren't any") from None

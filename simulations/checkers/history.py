@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Self
 
 import msgspec
 
@@ -27,7 +27,7 @@ from keycluster.node.audit.spool import FAILED_TEXT, HUNG_TEXT
 from keycluster.node.audit.spool_capacity import DISK_FULL_TEXT
 from keycluster.node.consensus.disk_space import NO_ROOM_TEXT
 
-Members: TypeAlias = dict[str, Any]
+type Members = dict[str, Any]
 """The fields of a request or response, under AWS's names. Values are strings, numbers, bytes, lists and nested
 dictionaries."""
 
@@ -268,7 +268,7 @@ class History:
                 found.setdefault(call.key, []).append(call)
         return found
 
-    def by_account(self) -> "list[History]":
+    def by_account(self) -> list[History]:
         """Returns one history per account, with the account's calls and the region's own actions on the keys in them.
 
         Calls keep their numbers.

@@ -61,7 +61,7 @@ _SHOWN_BY: Final[dict[str, frozenset[str]]] = {
 """The read operations that return each aspect."""
 
 
-def parts_of(calls: Sequence[Call]) -> Iterator[tuple[str, "KeyAspect", Sequence[Call]]]:
+def parts_of(calls: Sequence[Call]) -> Iterator[tuple[str, KeyAspect, Sequence[Call]]]:
     """Splits a key's check into smaller ones, by aspect and by tag. Yields the name, model and calls of each."""
     for aspect in ASPECTS:
         if aspect != "tags":

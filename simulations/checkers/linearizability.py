@@ -25,17 +25,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from operator import le
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from keycluster.simulations.checkers.history import NEVER, Call, OutcomeKind
 
 STEPS_MAX: Final = 200_000
 """The most model steps for one partition before the search gives up. This takes about a second."""
 
-S = TypeVar("S")
 
-
-class Model(Protocol[S]):
+class Model[S](Protocol):
     """The sequential specification of an object. States are immutable, hashable values."""
 
     initial: S
@@ -60,7 +58,7 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Result(Generic[S]):
+class Result[S]:
     verdict: Verdict
     steps: int
     """The number of model steps that the search took."""
@@ -81,12 +79,12 @@ class Result(Generic[S]):
         return "\n".join(lines)
 
 
-def check_linearizable(calls: Iterable[Call], model: Model[S], *, steps_max: int = STEPS_MAX) -> Result[S]:
+def check_linearizable[S](calls: Iterable[Call], model: Model[S], *, steps_max: int = STEPS_MAX) -> Result[S]:
     """Checks one partition. Calls that definitely failed are ignored, since they had no effect and reveal nothing."""
     return _Search(calls, model, steps_max).run()
 
 
-class _Place(NamedTuple, Generic[S]):
+class _Place[S](NamedTuple):
     """A node of the search: the calls linearized so far and the model's state. Equal places have the same
     continuations."""
 
@@ -100,7 +98,7 @@ class _Place(NamedTuple, Generic[S]):
 
 
 @dataclass(slots=True)
-class _Frame(Generic[S]):
+class _Frame[S]:
     """A stack frame of the depth-first search: a place, and the calls left to try from it."""
 
     place: _Place[S]
@@ -113,7 +111,7 @@ class _TooLong(Exception):
     pass
 
 
-class _Search(Generic[S]):
+class _Search[S]:
     def __init__(self, calls: Iterable[Call], model: Model[S], steps_max: int) -> None:
         ordered = sorted(calls, key=lambda call: call.began)
         self._must = [must for call in ordered if (must := _that_must_happen(call)) is not None]
@@ -168,7 +166,7 @@ class _Search(Generic[S]):
         """Whether this search state is worth exploring, and records the visit. It isn't if an earlier visit differed
         only in having used no more calls of unknown outcome."""
         seen = self._seen.setdefault((place.first, place.ahead, place.state), [])
-        if any(all(map(le, taken, place.taken)) for taken in seen):
+        if any(all(map(le, taken, place.taken, strict=False)) for taken in seen):
             return False
         seen.append(place.taken)
         return True
@@ -255,7 +253,7 @@ class _Search(Generic[S]):
         return self._model.step(state, call)
 
 
-def _after(place: _Place[S], index: int, state: S) -> _Place[S]:
+def _after[S](place: _Place[S], index: int, state: S) -> _Place[S]:
     """Returns the search state after the call at `index` is linearized."""
     first, ahead = place.first, place.ahead | 1 << (index - place.first)
     while ahead & 1:
@@ -263,7 +261,7 @@ def _after(place: _Place[S], index: int, state: S) -> _Place[S]:
     return _Place(first, ahead, place.taken, state)
 
 
-def _reach(place: _Place[S]) -> int:
+def _reach[S](place: _Place[S]) -> int:
     return place.first + place.ahead.bit_count()
 
 

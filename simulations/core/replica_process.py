@@ -80,7 +80,7 @@ class DurableLog:
         else:
             self.held, self.base, self.base_term = [], meta.index, meta.term
 
-    def copy(self) -> "DurableLog":
+    def copy(self) -> DurableLog:
         return DurableLog(self.base, self.base_term, list(self.held))
 
 
@@ -100,7 +100,7 @@ class Disk:
         if write.witness is not None:
             self.witness = dict(write.witness)
 
-    def copy(self) -> "Disk":
+    def copy(self) -> Disk:
         """Returns a copy, like a backup that is restored later."""
         return Disk(self.log.copy(), self.state, self.hard_state, dict(self.witness))
 

@@ -176,7 +176,7 @@ class SimRequestServer:
         except ProposalsFull:
             _FULL.hit()
             self._refuse(request, None)
-        except (RaftError, NoClusterTime):
+        except RaftError, NoClusterTime:
             self._refuse(request, None)
         else:
             demand(not gives_up, HAND_OVER, f"{machine.node} takes a change while it hands over", calls=(request.call,))

@@ -81,7 +81,7 @@ class AppliedState:
         self.sessions: dict[int, Session] = {} if sessions is None else sessions
         self._next: tuple[Entry, AppliedState] | None = None
 
-    def apply(self, entry: Entry) -> "AppliedState":
+    def apply(self, entry: Entry) -> AppliedState:
         known = self._next
         if known is not None and known[0] is entry:
             return known[1]
@@ -90,7 +90,7 @@ class AppliedState:
             self._next = (entry, state)
         return state
 
-    def _applied(self, entry: Entry) -> "AppliedState":
+    def _applied(self, entry: Entry) -> AppliedState:
         require(entry.index == self.index + 1, f"entry {entry.index} applied to state {self.index}")
         state = AppliedState(
             index=entry.index,

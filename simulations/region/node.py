@@ -99,45 +99,45 @@ class NodeExit:
 class NodeWatch(Protocol):
     """An observer that is notified of events in a node, within the same step of the event loop."""
 
-    def started(self, node: "SimNode") -> None: ...
+    def started(self, node: SimNode) -> None: ...
 
-    def wired(self, node: "SimNode", server: RequestServer) -> None:
+    def wired(self, node: SimNode, server: RequestServer) -> None:
         """Called when a request server in another process is about to run."""
         ...
 
-    def server_failed(self, node: "SimNode", ending: NodeExit) -> None:
+    def server_failed(self, node: SimNode, ending: NodeExit) -> None:
         """Called when a request server's process has exited with an error."""
         ...
 
-    def disk_failed(self, node: "SimNode", path: Path | None) -> None:
+    def disk_failed(self, node: SimNode, path: Path | None) -> None:
         """Called when a write or sync of this file has just failed."""
         ...
 
-    def opened(self, node: "SimNode", secrets: NodeSecrets) -> None:
+    def opened(self, node: SimNode, secrets: NodeSecrets) -> None:
         """Called with the node's secrets when it has opened its data directory."""
         ...
 
     def moved(
-        self, node: "SimNode", entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched
+        self, node: SimNode, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched
     ) -> None:
         """Called when entries have been applied and are visible."""
         ...
 
-    def replaced(self, node: "SimNode") -> None:
+    def replaced(self, node: SimNode) -> None:
         """Called when a snapshot has been installed."""
         ...
 
-    def stepped(self, node: "SimNode") -> None: ...
+    def stepped(self, node: SimNode) -> None: ...
 
-    def paused(self, node: "SimNode") -> None: ...
+    def paused(self, node: SimNode) -> None: ...
 
-    def resumed(self, node: "SimNode") -> None: ...
+    def resumed(self, node: SimNode) -> None: ...
 
-    def stopped(self, node: "SimNode", why: str) -> None:
+    def stopped(self, node: SimNode, why: str) -> None:
         """Called when the node has crashed or stopped on request."""
         ...
 
-    def ended(self, node: "SimNode", ending: NodeExit) -> None:
+    def ended(self, node: SimNode, ending: NodeExit) -> None:
         """Called when the node has exited by itself."""
         ...
 
@@ -146,7 +146,7 @@ class WatchedMember(Member):
     """The product's member, extended to report its steps to a `NodeWatch`."""
 
     watch: NodeWatch
-    owner: "SimNode"
+    owner: SimNode
 
     def state_moved(self, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched) -> None:
         super().state_moved(entries, outcomes, touched)

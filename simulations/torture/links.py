@@ -100,7 +100,7 @@ class Links:
             self._is_felt.pop(number)()
         await trio.sleep(seconds)
 
-    async def carry(self, connection: "Connection") -> None:
+    async def carry(self, connection: Connection) -> None:
         """Forwards bytes in both directions until the connection closes."""
         self._connections[connection] = None
         try:
@@ -140,7 +140,7 @@ class Connection:
                     await sink.send_eof()
                     return
                 await sink.send_all(piece)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             await links.passes(link)  # A stopped link holds back a reset too.
             self.reset()
 

@@ -37,8 +37,8 @@ class NodeProcess:
     """A copy of the node's configuration that points to a missing seal key file, so that the node must refuse to start.
     """
     log: Path
-    told: Callable[["NodeProcess", str, str], None]
-    process: "subprocess.Popen[bytes] | None" = None
+    told: Callable[[NodeProcess, str, str], None]
+    process: subprocess.Popen[bytes] | None = None
     is_paused: bool = False
     is_wanted: bool = False
     """Whether the node should be running. An exit while this is set is a failure."""

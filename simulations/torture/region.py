@@ -96,7 +96,7 @@ def make_region(folder: Path, *, nodes: int | None) -> dict[str, Any]:
     return content
 
 
-def _end(process: "subprocess.Popen[bytes]") -> None:
+def _end(process: subprocess.Popen[bytes]) -> None:
     process.terminate()
     try:
         process.wait(STOP_S_MAX)

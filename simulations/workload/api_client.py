@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 
 from keycluster.client.credentials import Credentials
 from keycluster.client.key_client import KeyClient
@@ -23,7 +23,7 @@ _SERVICES: Final = (Service.IAM, Service.STS)
 """Services whose operation names have a prefix such as `iam:`. Each service's types are in a module of the same name.
 """
 
-Answered: TypeAlias = tuple[Shape, str | None]
+type Answered = tuple[Shape, str | None]
 """A response and the node that sent it, if known."""
 
 

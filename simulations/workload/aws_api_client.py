@@ -146,7 +146,7 @@ class AwsApiClient:
         stream = await self._stream(node)
         try:
             response = await exchange(stream, encode_request(headers, body))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             response = None
         except BaseException:
             await stream.aclose()

@@ -75,18 +75,18 @@ class Pool:
         self._aliases = aliases
         self._accounts: dict[str, AccountPool] = {}
 
-    def of(self, account: str) -> "AccountPool":
+    def of(self, account: str) -> AccountPool:
         if account not in self._accounts:
             self._accounts[account] = AccountPool(self._aliases)
         return self._accounts[account]
 
-    def of_another(self, rng: random.Random, account: str) -> "AccountPool | None":
+    def of_another(self, rng: random.Random, account: str) -> AccountPool | None:
         """Returns the pool of a random other account that has a key, or None if there is none."""
         others = [pool for name, pool in self._accounts.items() if name != account and pool.keys]
         return rng.choice(others) if others else None
 
     @property
-    def keys(self) -> "list[KnownKey]":
+    def keys(self) -> list[KnownKey]:
         """The keys of all accounts."""
         return [key for pool in self._accounts.values() for key in pool.keys]
 

@@ -64,7 +64,7 @@ class Caller:
     client_environment: ClientEnvironment
     """The environment for this client's envelope encryption."""
     open_client: OpenApiClient
-    operator: "Caller | None" = None
+    operator: Caller | None = None
     """A client for operator-only operations. Set if this client uses the AWS API, which has no such operations."""
     access_key_id: str | None = None
     """The caller's access key id, or None if that access key is never deactivated."""
@@ -103,7 +103,7 @@ class StepContext:
     def pool(self) -> AccountPool:
         return self.shared.pool.of(self.caller.account)
 
-    def by(self, caller: Caller) -> "StepContext":
+    def by(self, caller: Caller) -> StepContext:
         """Returns this step's context for another client."""
         return StepContext(caller, self.shared, self.rng)
 

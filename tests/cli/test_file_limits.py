@@ -15,8 +15,8 @@ from keycluster.node.system.environment import RealDisk
 
 ZERO = Path("/dev/zero")
 DOTTED = "a" + ".a" * 20_000 + " = 1\n"
-MERGES = "m0: &m0 {a: b}\n" + "".join(f"m{n + 1}: &m{n + 1} {{<<: [{f'*m{n},' * 10}]}}\n" for n in range(10))
-NESTED = '{"a":' + "[" * 100_000
+MERGES = "m0: &m0 {a: b}\n" + "".join(f"m{n + 1}: &m{n + 1} {{<<: *m{n}, k{n}: b}}\n" for n in range(700))
+NESTED = '{"a":' + "[" * 1_000_000
 ENDPOINTS, CONFIG = ("key", "list", "--endpoints"), ("config", "check")
 
 

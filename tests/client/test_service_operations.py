@@ -6,7 +6,7 @@ from collections.abc import Awaitable
 import msgspec
 import pytest
 
-from keycluster.client.calls import Calls, Operation, R
+from keycluster.client.calls import Calls, Operation
 from keycluster.client.iam import IamOperations
 from keycluster.client.sts import StsOperations
 from keycluster.cluster.schema.operation import Plane, Service
@@ -27,7 +27,7 @@ class Recorder(Calls):
     def __init__(self) -> None:
         self.seen: list[tuple[str, object, bool, Shape, float | None]] = []
 
-    def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
+    def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         self.seen.append((operation.name, operation.decoder.type, operation.is_change, request, timeout))
         raise Recorded
 

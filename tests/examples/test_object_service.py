@@ -284,7 +284,7 @@ def test_connections_are_limited(service: Service) -> None:
     while True:
         try:
             assert service.ask("alice", "GET", "/photos/nothing")[0] == 404
-        except (ConnectionError, http.client.RemoteDisconnected):
+        except ConnectionError, http.client.RemoteDisconnected:
             continue  # The service hasn't noticed all the closed connections yet.
         break
 

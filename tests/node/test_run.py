@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -25,8 +25,6 @@ from keycluster.node.identity.pki import AuthorityName
 from keycluster.node.system.network import RealNetwork
 from tests.support.node.region_in_process import RegionInProcess, region_in_process
 from tests.support.virtual_time import InlineDisk, current_environment
-
-T = TypeVar("T")
 
 
 async def three_voters(region: RegionInProcess) -> None:
@@ -379,7 +377,7 @@ class FullDisk(InlineDisk):
 
     is_full = False
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         if self.is_full:
             raise DiskFull(Path("log.db"), "FullError: database or disk is full")
         return await super().run(work)

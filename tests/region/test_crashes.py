@@ -98,7 +98,7 @@ async def until_all_serve(client: KeyClient, region: DevRegion) -> None:
                 try:
                     if (await client.at(node.id).node_status(timeout=1)).serving:
                         break
-                except (errors.KmsError, errors.KeyClientError):
+                except errors.KmsError, errors.KeyClientError:
                     await trio.sleep(0.02)
 
 

@@ -72,7 +72,7 @@ def test_pyjwt_verifies_a_token_with_only_the_public_key(key_of, spec, algorithm
     key = key_of(spec)
     claims = {"sub": "x" * (100 if spec == ED25519 else 100_000)}
     pem = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
-    assert jwt.decode(jwt.encode(claims, key, algorithm), pem, algorithms=[algorithm]) == claims
+    assert jwt.decode(jwt.encode(claims, jwt.Key.load(key, algorithm)), jwt.Key.load(pem, algorithm)) == claims
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the command openssl")

@@ -58,7 +58,7 @@ async def connections(file: Path, stack: AsyncExitStack) -> int:
         try:
             await stack.enter_async_context(client)
             await client.list_keys(timeout=5)
-        except (errors.KmsError, errors.KeyClientError):
+        except errors.KmsError, errors.KeyClientError:
             return count
     return CONNECTIONS_MAX
 

@@ -98,7 +98,7 @@ class Victim:
     async def _serves(self) -> bool:
         try:
             return (await self.client.at(VICTIM).node_status(timeout=0.5)).serving
-        except (errors.KmsError, errors.KeyClientError):
+        except errors.KmsError, errors.KeyClientError:
             return False
 
     async def _check_answers(self) -> None:

@@ -200,7 +200,7 @@ class Tenant:
         policy = document(statements or [], {"AWS": self.account}, next(_labels))
         return self.client("kms").create_key(Policy=policy)["KeyMetadata"]["Arn"]
 
-    def user(self, *policies: str) -> "Tenant":
+    def user(self, *policies: str) -> Tenant:
         iam, name = self.client("iam"), f"user{next(_labels)}"
         iam.create_user(UserName=name)
         for policy in policies:

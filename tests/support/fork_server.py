@@ -12,12 +12,12 @@ import json
 import os
 import pkgutil
 import runpy
-import select
 import signal
 import socket
 import subprocess
 import sys
 import threading
+import time
 from importlib import import_module
 from pathlib import Path
 
@@ -132,9 +132,10 @@ def _serve(client: socket.socket) -> None:
         if not message:
             os._exit(0)
         if os.fork() == 0:
-            parent = os.pidfd_open(os.getpid())
+            parent = os.getpid()
             if os.fork() == 0:
-                select.select([parent], [], [], START_S_MAX)  # `--parent` is checked against the adopter.
+                while os.getppid() == parent:  # `--parent` is checked against the adopter.
+                    time.sleep(0.001)
                 _become(json.loads(message), streams, client)
             os._exit(0)
         os.wait()

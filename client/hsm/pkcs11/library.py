@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from keycluster.client.hsm.client import HsmClient, HsmUnavailable
 from keycluster.client.hsm.pkcs11 import operations
@@ -63,7 +63,6 @@ _CODES: Final = {
 """Maps an HSM's error codes to PKCS #11 return values. All others become CKR_DEVICE_ERROR."""
 
 Values = Sequence[Any]
-T = TypeVar("T")
 
 
 class PendingUse(NamedTuple):
@@ -74,7 +73,7 @@ class PendingUse(NamedTuple):
     """
 
     request: UseKey
-    finish: Callable[[bytes | Exception], "Values | PendingUse"]
+    finish: Callable[[bytes | Exception], Values | PendingUse]
 
 
 class UnlistedHandle(Exception):
@@ -468,7 +467,7 @@ class Library:
 
         return self._drive(operation.state.run(data or b"", is_last=is_last), respond)
 
-    def _drive(
+    def _drive[T](
         self, steps: Steps[T], respond: Callable[[T], Values], result: bytes | Exception | None = None
     ) -> Values | PendingUse:
         """Runs a PKCS #11 operation until the operation needs an HSM or is finished.

@@ -165,8 +165,8 @@ def ecdh_point(requested: RequestedMechanism, field_bytes: int) -> bytes:
 
     Applications pass the point either raw or as a DER OCTET STRING.
     """
-    point: bytes
-    kdf, shared_data, point = requested.parameters
+    kdf, shared_data, encoded = requested.parameters
+    point: bytes = encoded
     if kdf != CKD.NULL or shared_data:
         raise _invalid("ECDH supports only CKD_NULL, without shared data")
     size = 2 * field_bytes + 1

@@ -222,7 +222,7 @@ def _start_signature(
     def verify(data: bytes) -> bytes:
         try:
             _verify(key, Operation(primitive, prefix + data[:-size], digest, salt_bytes), data[-size:])
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             raise Pkcs11Error(CKR.SIGNATURE_INVALID) from None
         return b""
 

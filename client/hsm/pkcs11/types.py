@@ -1,17 +1,14 @@
 """Types shared across the PKCS #11 library: attribute values, attribute templates and the exception `Pkcs11Error`."""
 
 from collections.abc import Generator
-from typing import TypeAlias, TypeVar
 
 from keycluster.cluster.wire.hsm_applications import UseKey
 from keycluster.cluster.wire.pkcs11 import CKR
 
-T = TypeVar("T")
-
 Value = bool | int | bytes | tuple[int, ...]
 """The value of an attribute."""
 Template = dict[int, Value]
-Steps: TypeAlias = Generator[UseKey, bytes, T]
+type Steps[T] = Generator[UseKey, bytes, T]
 """A computation that yields each request to an HSM, and is resumed with its result or its error."""
 
 

@@ -189,7 +189,7 @@ class _Deferred:
 
     __slots__ = ("ask", "policy", "rule")
 
-    def __init__(self, rule: Rule, policy: Policy, ask: Callable[["_Deferred", AccessRequest], bool]) -> None:
+    def __init__(self, rule: Rule, policy: Policy, ask: Callable[[_Deferred, AccessRequest], bool]) -> None:
         self.rule, self.policy, self.ask = rule, policy, ask
 
     def holds(self, question: AccessRequest, meter: Meter) -> bool:  # The analysis has its own.
@@ -327,7 +327,7 @@ class PrincipalAnalysis:
         self._failing: frozenset[int] | None = None
         self._consulted: dict[int, _Deferred] = {}
 
-    def under(self, on: ResourceAnalysis) -> "PrincipalAnalysis":
+    def under(self, on: ResourceAnalysis) -> PrincipalAnalysis:
         """Returns the analysis under another policy of the same resource. Identity policies aren't evaluated again."""
         other = PrincipalAnalysis(on, self._loaded, self._real_subject)
         other._outcomes = self._outcomes
@@ -366,15 +366,13 @@ class PrincipalAnalysis:
             self._decisions[inputs] = decision, rules  # Keeps the rules alive, so that their ids aren't reused.
         return self._decisions[inputs][0]
 
-    def compare(self, after: "PrincipalAnalysis", action: str) -> tuple[AccessDecision, AccessDecision, bool]:
+    def compare(self, after: PrincipalAnalysis, action: str) -> tuple[AccessDecision, AccessDecision, bool]:
         """Returns the decisions in `after`, a result of `under`, and here, and whether they are certain to agree."""
         will, was, is_same = self._compare_unguarded(after, action)
         will, was = self._guarded(will, action), self._guarded(was, action)
         return will, was, is_same or will.access == was.access == DENIED
 
-    def _compare_unguarded(
-        self, after: "PrincipalAnalysis", action: str
-    ) -> tuple[AccessDecision, AccessDecision, bool]:
+    def _compare_unguarded(self, after: PrincipalAnalysis, action: str) -> tuple[AccessDecision, AccessDecision, bool]:
         will, was = after._unguarded(action), self._unguarded(action)
         is_session = self._subject.principal.type == "AssumedRole"
         is_widened = is_session and (was.access, will.access) == (CONDITIONAL, ALLOWED)

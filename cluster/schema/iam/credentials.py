@@ -18,7 +18,7 @@ class WebIdentity(Record, frozen=True):
     key_fingerprint: Annotated[str, Since(3)] = ""  # The key that verified the token. `apply` checks it again.
     digest: Annotated[str, Since(4)] = ""  # SHA-256 of the token, in hex. It tells one subject's tokens apart.
 
-    def for_session(self) -> "WebIdentity":
+    def for_session(self) -> WebIdentity:
         """Returns the part that a session stores, which is also all that a version 2 region knows."""
         return WebIdentity(self.issuer, tuple(claim for claim in self.claims if claim[0] in ("amr", "aud", "sub")))
 

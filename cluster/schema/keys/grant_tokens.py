@@ -9,7 +9,7 @@ and all of them stay valid as long as the grant exists.
 """
 
 import binascii
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, urlsafe_b64encode
 from hashlib import sha256
 from typing import Final, NamedTuple
 
@@ -37,10 +37,10 @@ def make_grant_token(grant: NamedGrant, random: bytes) -> str:
 def parse_grant_token(token: str) -> NamedGrant:
     """Decodes a token, without checking that its grant exists. Raises InvalidGrantTokenException."""
     try:
-        content = urlsafe_b64decode(token.encode("ascii") + b"=" * (-len(token) % 4))
+        content = b64decode(token, b"-_", padded=False, ignorechars=b"")
         named = NamedGrant(AccountId(content[1:13].decode()), KeyId(content[13:49].decode()), content[49:81])
         made = make_grant_token(named, content[81 : 81 + RANDOM_BYTES])
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         made, named = "", NamedGrant(AccountId(""), KeyId(""), b"")
     if not token or made != token:
         raise InvalidGrantTokenException("The grant token is not valid.")

@@ -20,7 +20,7 @@ class WaitingPeriod(Record, frozen=True):
     running_start: RunningTime | None = None  # None if the period's start is unknown.
 
     @staticmethod
-    def starting(clock: ClockRecord, date: ClusterTime) -> "WaitingPeriod":
+    def starting(clock: ClockRecord, date: ClusterTime) -> WaitingPeriod:
         running_end = RunningTime(clock.running_ns + date - clock.time)
         return WaitingPeriod(running_end, ClusterTime(date + clock.set_back_ns), clock.running_ns)
 

@@ -72,7 +72,7 @@ class Admission(Record, frozen=True):
         """
         return self.stage is Stage.JOINED and not self.is_dropped and self.is_for(region_id)
 
-    def merged(self, other: "Admission") -> "Admission":
+    def merged(self, other: Admission) -> Admission:
         later = max(self, other, key=lambda one: (one.overrides, one.generation, one.stage, one.region_id, one.sponsor))
         return replace(later, dropped=max(self.dropped, other.dropped))
 
@@ -107,7 +107,7 @@ class Roster(Record, frozen=True):
         """Returns the region's membership entry for this key, or a placeholder for a non-member if it has none."""
         return next((entry for entry in self.entries if entry.region == region), None) or Admission(region)
 
-    def merged(self, *entries: Admission) -> "Roster":
+    def merged(self, *entries: Admission) -> Roster:
         by_region = {entry.region: entry for entry in self.entries}
         for entry in entries:
             by_region[entry.region] = by_region.get(entry.region, entry).merged(entry)

@@ -24,7 +24,7 @@ from keycluster.cluster.versions import Since
 
 DEACTIVATED_NAMED_MAX: Final = 1_000
 """Bounds the audit record of a recovery, because a thief can create any number of access keys."""
-_SCOPES_SINCE: Final[dict[str, int]] = {
+_SCOPE_VERSIONS: Final[dict[str, int]] = {
     Scope.DAILY: features.CUSTODY.since,
     Scope.ACCOUNTS: features.ACCOUNTS.since,
     Scope.AUDIT: features.AUDIT_SCOPE.since,
@@ -78,7 +78,7 @@ class CreateScopedAccessKey(Body, frozen=True, tag=164):
 
     @property
     def values_since(self) -> int:
-        return _SCOPES_SINCE.get(self.scope, features.OPERATOR_SCOPES.since)
+        return _SCOPE_VERSIONS.get(self.scope, features.OPERATOR_SCOPES.since)
 
 
 def load_operator_keys(state: StateReader) -> list[AccessKeyRecord]:

@@ -50,7 +50,7 @@ class ClockRecord(Record, frozen=True):
         """Returns a time that has passed whatever the clocks say, in any region version."""
         return self.proven or ClusterTime(min(self.time, founded + self.running_ns))
 
-    def in_new_era(self, start: ClusterTime, *, after_restore: bool) -> "ClockRecord":
+    def in_new_era(self, start: ClusterTime, *, after_restore: bool) -> ClockRecord:
         """Eras are numbered by their start in seconds, so that a restored region overtakes those of the lost one."""
         era = max(self.era + 1, start // SECOND)
         return replace(self, era=era + (follows_restore(era) != after_restore))

@@ -28,7 +28,7 @@ class Moment(Record, frozen=True):
     time: ClusterTime
     running_ns: RunningTime
 
-    def seconds_after(self, earlier: "Moment") -> int:
+    def seconds_after(self, earlier: Moment) -> int:
         return max(self.time - earlier.time, self.running_ns - earlier.running_ns) // SECOND
 
 

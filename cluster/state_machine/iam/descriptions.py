@@ -35,14 +35,14 @@ def user_description(partition: str, user: UserRecord) -> iam.User:
     )
 
 
-def role_description(state: StateReader, partition: str, role: RoleRecord, *, as_version_4: bool = False) -> iam.Role:
+def role_description(state: StateReader, partition: str, role: RoleRecord) -> iam.Role:
     return iam.Role(
         path=role.path,
         role_name=role.name,
         role_id=role.unique_id,
         arn=role_arn(partition, role),
         create_date=unix_seconds(role.created),
-        assume_role_policy_document=shown_policy(state, role.trust_policy, role.trusted, as_version_4=as_version_4),
+        assume_role_policy_document=shown_policy(state, role.trust_policy, role.trusted),
         description=role.description or None,
         max_session_duration=role.session_seconds_max,
         permissions_boundary=_boundary(role.boundary),

@@ -3,7 +3,7 @@
 Error messages are AWS's.
 """
 
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -59,7 +59,6 @@ DESCRIPTION_CHARACTERS_MAX: Final = 1_000
 
 
 _Creation = CreateUser | CreateRole
-_Identity = TypeVar("_Identity", UserRecord, RoleRecord)
 
 
 def targets_of(transition: Transition, action: str = "") -> IamTargets:
@@ -95,7 +94,9 @@ def authorise_creation(transition: Transition, new: UserRecord | RoleRecord, bod
         transition.authorise_on(arn, f"iam:Tag{noun_of(new).title()}", values)
 
 
-def with_boundary_and_tags(transition: Transition, new: _Identity, body: _Creation) -> _Identity:
+def with_boundary_and_tags[Identity: (UserRecord, RoleRecord)](
+    transition: Transition, new: Identity, body: _Creation
+) -> Identity:
     if body.permissions_boundary is not None:
         check_attachable(transition, body.permissions_boundary)
     return replace(new, boundary=body.permissions_boundary or "", tags=with_tags((), body.tags, ignore_case=True))

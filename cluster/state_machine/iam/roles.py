@@ -62,12 +62,7 @@ def create_role(transition: Transition, body: CreateRole) -> iam.CreateRoleRespo
     new = with_boundary_and_tags(transition, new, body)
     add_identity(transition, new, IdentityKind.ROLE)
     put_holder(transition.state, new, replacing=None)
-    return iam.CreateRoleResponse(role=_role_in_response(transition, new))
-
-
-def _role_in_response(transition: Transition, role: RoleRecord) -> iam.Role:
-    as_version_4 = transition.version < features.PORTABLE_ROLE_RESPONSES.since
-    return role_description(transition.state, transition.region.partition, role, as_version_4=as_version_4)
+    return iam.CreateRoleResponse(role=role_description(transition.state, transition.region.partition, new))
 
 
 def delete_role(transition: Transition, body: DeleteRole) -> iam.DeleteRoleResponse:
@@ -112,7 +107,7 @@ def update_role_description(transition: Transition, body: UpdateRoleDescription)
     role = targets_of(transition).role(body.role)
     changed = _described(role, body.description)
     put_holder(transition.state, changed, replacing=role)
-    described = _role_in_response(transition, changed)
+    described = role_description(transition.state, transition.region.partition, changed)
     if transition.version < features.CURRENT_ARNS.since:
         described = replace(described, assume_role_policy_document=role.trust_policy)
     return iam.UpdateRoleDescriptionResponse(role=described)

@@ -7,7 +7,7 @@ Error messages are AWS's.
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from msgspec import structs
 
@@ -78,7 +78,6 @@ WEB_IDENTITY_CHARACTERS_MAX: Final = 8_192
 
 _REVOKE: Final = OPERATIONS["RevokeRoleSessions"].action
 _Asks = AssumeRole | AssumeRoleWithWebIdentity
-_Response = TypeVar("_Response", sts.AssumeRoleResponse, sts.AssumeRoleWithWebIdentityResponse)
 
 
 def assume_role(transition: Transition, body: AssumeRole) -> sts.AssumeRoleResponse:
@@ -286,7 +285,9 @@ def _asked_terms(body: _Asks) -> sessions.SessionTermsRecord:
     return sessions.SessionTermsRecord(body.policy, body.policy_arns, body.tags, body.transitive_tag_keys)
 
 
-def _with_size(response: _Response, terms: sessions.SessionTermsRecord | None) -> _Response:
+def _with_size[Response: (sts.AssumeRoleResponse, sts.AssumeRoleWithWebIdentityResponse)](
+    response: Response, terms: sessions.SessionTermsRecord | None
+) -> Response:
     return response if terms is None else structs.replace(response, packed_policy_size=packed_size(terms))
 
 

@@ -9,7 +9,7 @@ Source: Service Authorization Reference, "Actions, resources, and condition keys
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.policies import fold
@@ -31,7 +31,6 @@ from keycluster.cluster.wire.errors import InvalidInputException, NoSuchEntityEx
 
 Holder = UserRecord | RoleRecord | GroupRecord
 """Anything that can have inline policies and attached managed policies."""
-_Holder = TypeVar("_Holder", bound=Holder)
 
 _POLICY_ARN: Final = re.compile(
     r"arn:[a-z-]+:iam::(aws|[0-9]{12}):policy(/[\w+=,.@/-]{0,511})?/[\w+=,.@-]{1,128}", re.ASCII
@@ -94,7 +93,7 @@ class IamTargets:
         self.authorise(profile_arn(self.partition, profile), {**resource_tag_values(profile.tags), **values})
         return profile
 
-    def _found(self, holder: _Holder) -> _Holder:
+    def _found[Found: Holder](self, holder: Found) -> Found:
         self.unique_ids[holder_arn(self.partition, holder)] = holder.unique_id
         return holder
 

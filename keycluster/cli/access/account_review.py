@@ -31,7 +31,7 @@ SHOWN_MAX: Final = 20
 DAYS_MAX: Final = 36_500
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     commands = noun(commands, "account")
     review = region_command(
         commands, "review", "review who can use the account's keys", _review, description=DESCRIPTION
@@ -79,7 +79,7 @@ def _review(options: argparse.Namespace, output: Output) -> int | None:
     if options.all_accounts:
         return _review_all(options, output, thresholds)
 
-    async def read(client: "KeyClient") -> "tuple[Snapshot, list[str]]":
+    async def read(client: KeyClient) -> tuple[Snapshot, list[str]]:
         trust = await _trusted(client, options.trust)
         return await read_snapshot(await _reader(client, options.account), progress), trust
 
@@ -96,11 +96,11 @@ def _review(options: argparse.Namespace, output: Output) -> int | None:
     return None
 
 
-def _review_all(options: argparse.Namespace, output: Output, thresholds: "Thresholds") -> int:
+def _review_all(options: argparse.Namespace, output: Output, thresholds: Thresholds) -> int:
     from keycluster.cli.access import region_review
     from keycluster.review.report import review_account
 
-    async def review(client: "KeyClient") -> list[region_review.ReviewedAccount]:
+    async def review(client: KeyClient) -> list[region_review.ReviewedAccount]:
         trust = await _trusted(client, options.trust)
         analyse = partial(review_account, thresholds=thresholds, progress=lambda _: None, trust=trust)
         return await region_review.review_all(client, analyse, progress)
@@ -123,11 +123,11 @@ def _write_csv(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     writer.writerows(map(csv_cell, row) for row in rows)
 
 
-async def _reader(client: "KeyClient", account: str | None) -> "RegionOperations":
+async def _reader(client: KeyClient, account: str | None) -> RegionOperations:
     return client if account is None else client.for_account(await account_id_of(client, account))
 
 
-async def _trusted(client: "KeyClient", names: Sequence[str]) -> list[str]:
+async def _trusted(client: KeyClient, names: Sequence[str]) -> list[str]:
     """Adds the ids of accounts that are named. A name with a dot may also be an issuer's or a service's."""
     from keycluster import errors
 
@@ -141,7 +141,7 @@ async def _trusted(client: "KeyClient", names: Sequence[str]) -> list[str]:
     return found
 
 
-async def _select(review: "AccessReview", options: argparse.Namespace, own: "KeyClient") -> "AccessReview":
+async def _select(review: AccessReview, options: argparse.Namespace, own: KeyClient) -> AccessReview:
     """Keeps the principals that --principal stands for. Raises ValidationException if it names none."""
     from msgspec.structs import replace
 
@@ -156,7 +156,7 @@ async def _select(review: "AccessReview", options: argparse.Namespace, own: "Key
     return replace(review, principals=principals, left_out=(*review.left_out, *selection.left_out))
 
 
-def _lines(review: "AccessReview", *, with_keys: bool) -> Iterator[str]:
+def _lines(review: AccessReview, *, with_keys: bool) -> Iterator[str]:
     from keycluster.review.findings import KINDS
 
     yield f"account {review.account} in {review.region}, {when(review.time)}: {review.key_count:,} keys reviewed"
@@ -180,7 +180,7 @@ def _more(count: int) -> list[str]:
     return [f"  and {count - SHOWN_MAX:,} more, which --csv and --json list"] if count > SHOWN_MAX else []
 
 
-def _keys(review: "AccessReview", principal: "PrincipalKeys") -> Iterator[str]:
+def _keys(review: AccessReview, principal: PrincipalKeys) -> Iterator[str]:
     from keycluster.review.findings import described
 
     yield from (f"    can assume {role}" for role in principal.roles)
@@ -191,6 +191,6 @@ def _keys(review: "AccessReview", principal: "PrincipalKeys") -> Iterator[str]:
         yield from (f"      {_name(review, key)}" for key in group.keys)
 
 
-def _name(review: "AccessReview", arn: str) -> str:
+def _name(review: AccessReview, arn: str) -> str:
     aliases = review.aliases.get(arn)
     return resource_of(arn) + (f" ({', '.join(aliases)})" if aliases else "")

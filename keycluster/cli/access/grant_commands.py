@@ -22,7 +22,7 @@ MADE_BY: Final = (
 WHO: Final = "an ARN, or its resource part, such as user/alice, role/backup or service/objects"
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     grants = noun(commands, "grant")
     create = region_command(
         grants,
@@ -75,7 +75,7 @@ def _create(options: argparse.Namespace, output: Output) -> None:
     exact, subset = (context, None) if options.exact_context else (None, context)
     constraints = keycluster.GrantConstraints(encryption_context_equals=exact, encryption_context_subset=subset)
 
-    async def act(client: "KeyClient", key: str) -> Any:
+    async def act(client: KeyClient, key: str) -> Any:
         retired_by = options.retired_by
         return await client.create_grant(
             key_id=key,
@@ -125,7 +125,7 @@ def _list(options: argparse.Namespace, output: Output) -> int | None:
 
     is_match = matcher(options.search or "")
 
-    async def act(client: "KeyClient", key: str) -> list[Any]:
+    async def act(client: KeyClient, key: str) -> list[Any]:
         pages = client.paginate(client.list_grants, key_id=key, limit=GRANTS_PER_PAGE)
         return [grant async for page in pages for grant in page.grants if is_match(grant_text(grant))]
 

@@ -29,7 +29,7 @@ REVOKE_DESCRIPTION: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser("iam", help=SUMMARIES["iam"], description=DESCRIPTION)
     group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     iam_identities.add_users(_group(group, "user", "manage IAM users"))
@@ -47,13 +47,13 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _group(
-    commands: "argparse._SubParsersAction[argparse.ArgumentParser]", name: str, help_text: str
-) -> "argparse._SubParsersAction[argparse.ArgumentParser]":
+    commands: argparse._SubParsersAction[argparse.ArgumentParser], name: str, help_text: str
+) -> argparse._SubParsersAction[argparse.ArgumentParser]:
     parser = commands.add_parser(name, help=help_text, description=help_text)
     return parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
 
-def _add_access_keys(keys: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def _add_access_keys(keys: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     create = region_command(
         keys,
         "create",
@@ -94,7 +94,7 @@ def _add_access_keys(keys: "argparse._SubParsersAction[argparse.ArgumentParser]"
         parser.add_argument("--user", metavar="NAME", help="the user (default: the caller)")
 
 
-def _add_sessions(sessions: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def _add_sessions(sessions: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     listed = region_command(sessions, "list", "list sessions, and who started them", iam_sessions.list_sessions)
     listed.add_argument("--role", metavar="NAME", help="list only this role's sessions (default: all in the account)")
     revoke = region_command(

@@ -29,7 +29,7 @@ def create_access_key(options: argparse.Namespace, output: Output) -> None:
 def list_access_keys(options: argparse.Namespace, output: Output) -> None:
     lists = OptionalLists()
 
-    async def act(client: "KeyClient") -> tuple[list[Any], dict[str, Any]]:
+    async def act(client: KeyClient) -> tuple[list[Any], dict[str, Any]]:
         keys = await user_access_keys(client, options.user)
         return keys, dict(await lists.read("AccessKeyLastUsed", _last_uses(client, keys)))
 
@@ -42,7 +42,7 @@ def list_access_keys(options: argparse.Namespace, output: Output) -> None:
     output.table(["ACCESS KEY", "USER", "STATE", "CREATED", "LAST USED"], rows, value=value)
 
 
-async def _last_uses(client: "KeyClient", keys: list[Any]) -> list[tuple[str, Any]]:
+async def _last_uses(client: KeyClient, keys: list[Any]) -> list[tuple[str, Any]]:
     names = [key.access_key_id for key in keys]
     return [
         (name, (await client.iam.get_access_key_last_used(access_key_id=name)).access_key_last_used) for name in names

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
 
 
-def add_to(groups: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(groups: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     create = region_command(groups, "create", "create a group without users or permissions", _create)
     region_command(groups, "list", "list the account's groups", _list)
     describe = region_command(groups, "describe", "show a group with its users and policies", _describe)
@@ -43,7 +43,7 @@ def _list(options: argparse.Namespace, output: Output) -> None:
 def _describe(options: argparse.Namespace, output: Output) -> None:
     holder, lists = Holder("group", options.name), OptionalLists()
 
-    async def act(client: "KeyClient") -> tuple[Any, list[Any], list[str], list[Any]]:
+    async def act(client: KeyClient) -> tuple[Any, list[Any], list[str], list[Any]]:
         return (
             (await client.iam.get_group(group_name=options.name, max_items=1)).group,
             await _users(client, options.name),
@@ -64,7 +64,7 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
     output.table(["", ""], rows, value=value)
 
 
-async def _users(client: "KeyClient", name: str) -> list[Any]:
+async def _users(client: KeyClient, name: str) -> list[Any]:
     return await all_pages(client.paginate(client.iam.get_group, group_name=name), "users")
 
 
@@ -96,7 +96,7 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
 
 
 def _delete(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> None:
+    async def act(client: KeyClient) -> None:
         if options.all:
             # Users go first, so that none keeps an Allow of the group after a Deny has been removed.
             for user in await _users(client, options.name):

@@ -4,7 +4,7 @@ import argparse
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import keycluster
 from keycluster.cli.common.output import CommandFailed, printable
@@ -13,7 +13,6 @@ from keycluster.cli.common.policy_documents import whose_account
 if TYPE_CHECKING:
     from keycluster import KeyClient
 
-T = TypeVar("T")
 
 KINDS: Final = ("user", "role", "group")
 POLICY: Final = "a managed policy's name or ARN, or aws/NAME for one of AWS's, such as aws/ReadOnlyAccess"
@@ -33,17 +32,17 @@ class Holder(NamedTuple):
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
 
-    async def call(self, client: "KeyClient", method: str, **arguments: Any) -> Any:
+    async def call(self, client: KeyClient, method: str, **arguments: Any) -> Any:
         """Calls an IAM method on this holder. `{}` in the method's name stands for the kind."""
         return await getattr(client.iam, method.format(self.kind))(**{f"{self.kind}_name": self.name}, **arguments)
 
-    async def inline_policies(self, client: "KeyClient") -> list[str]:
+    async def inline_policies(self, client: KeyClient) -> list[str]:
         return await all_pages(client.paginate(self.call, client, "list_{}_policies"), "policy_names")
 
-    async def attached_policies(self, client: "KeyClient") -> list[Any]:
+    async def attached_policies(self, client: KeyClient) -> list[Any]:
         return await all_pages(client.paginate(self.call, client, "list_attached_{}_policies"), "attached_policies")
 
-    async def remove_policies(self, client: "KeyClient") -> None:
+    async def remove_policies(self, client: KeyClient) -> None:
         """Detaches the managed policies and deletes the inline ones."""
         attached = await OptionalLists().read("AttachedPolicies", self.attached_policies(client))
         inline = await self.inline_policies(client)
@@ -71,7 +70,7 @@ class OptionalLists:
     errors: dict[str, str] = field(default_factory=dict)
     """The error code of each list that couldn't be read, by its name in JSON."""
 
-    async def read(self, name: str, listing: Awaitable[list[T]]) -> list[T]:
+    async def read[T](self, name: str, listing: Awaitable[list[T]]) -> list[T]:
         try:
             return await listing
         except keycluster.errors.AccessDeniedException as refusal:
@@ -97,7 +96,7 @@ def warn_if_empty(arn: str) -> None:
         print(f"warning: {printable(arn)} allows nothing here; see `managed-policy list --aws`", file=sys.stderr)
 
 
-async def with_policy(client: "KeyClient", policy: str, act: Callable[[str], Awaitable[T]]) -> T:
+async def with_policy[T](client: KeyClient, policy: str, act: Callable[[str], Awaitable[T]]) -> T:
     """Calls `act` with the ARN of a managed policy that is named as `POLICY` says.
 
     A name lacks the policy's path. Listing policies needs a permission of its own, so it is done only if the policy

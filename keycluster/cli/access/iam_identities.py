@@ -4,7 +4,7 @@ import argparse
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.access.iam_holders import POLICY, Holder, OptionalLists, all_pages, with_policy
 from keycluster.cli.access.iam_tags import add_tag_commands, add_tag_option, tag_lines, tags_of
@@ -23,7 +23,6 @@ from keycluster.cli.common.policy_documents import (
 if TYPE_CHECKING:
     from keycluster import KeyClient
 
-T = TypeVar("T")
 
 HOUR_S = 3_600
 ROLE_DESCRIPTION: Final = (
@@ -35,7 +34,7 @@ ROLE_DESCRIPTION: Final = (
 # Users.
 
 
-def add_users(users: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_users(users: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     create = region_command(users, "create", "create a user without permissions", create_user, examples=["alice"])
     region_command(users, "list", "list the account's users", list_users)
     describe = region_command(users, "describe", "show a user with its policies, groups and access keys", describe_user)
@@ -59,7 +58,7 @@ def add_users(users: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def create_user(options: argparse.Namespace, output: Output) -> None:
     tags = tags_of(options.tag)
 
-    async def act(client: "KeyClient", boundary: str | None) -> Any:
+    async def act(client: KeyClient, boundary: str | None) -> Any:
         return await client.iam.create_user(
             user_name=options.name, path=options.path, permissions_boundary=boundary, tags=tags
         )
@@ -80,7 +79,7 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
 def describe_user(options: argparse.Namespace, output: Output) -> None:
     holder, lists = Holder("user", options.name), OptionalLists()
 
-    async def act(client: "KeyClient") -> dict[str, Any]:
+    async def act(client: KeyClient) -> dict[str, Any]:
         return {
             "User": (await client.iam.get_user(user_name=options.name)).user,
             "PolicyNames": await holder.inline_policies(client),
@@ -107,7 +106,7 @@ def update_user(options: argparse.Namespace, output: Output) -> None:
     if not (moves or options.boundary is not None or options.no_boundary):
         raise CommandFailed("nothing to change: give --name, --path, --boundary or --no-boundary", status=2)
 
-    async def act(client: "KeyClient") -> None:
+    async def act(client: KeyClient) -> None:
         await _update_boundary(client, Holder("user", options.name), options)
         if moves:
             await client.iam.update_user(user_name=options.name, new_user_name=options.new_name, new_path=options.path)
@@ -118,7 +117,7 @@ def update_user(options: argparse.Namespace, output: Output) -> None:
 
 
 def delete_user(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> None:
+    async def act(client: KeyClient) -> None:
         iam, name = client.iam, options.name
         if options.all:
             # Access keys go first, so that the user can't use an Allow after a Deny has been removed.
@@ -133,21 +132,21 @@ def delete_user(options: argparse.Namespace, output: Output) -> None:
     output.result({"UserName": options.name}, lines=[f"user {options.name} is deleted"])
 
 
-async def user_access_keys(client: "KeyClient", name: str | None) -> list[Any]:
+async def user_access_keys(client: KeyClient, name: str | None) -> list[Any]:
     return await all_pages(
         client.paginate(client.iam.list_access_keys, user_name=name),
         "access_key_metadata",
     )
 
 
-async def _groups(client: "KeyClient", name: str) -> list[Any]:
+async def _groups(client: KeyClient, name: str) -> list[Any]:
     return await all_pages(client.paginate(client.iam.list_groups_for_user, user_name=name), "groups")
 
 
 # Roles.
 
 
-def add_roles(roles: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_roles(roles: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     create = region_command(
         roles,
         "create",
@@ -204,7 +203,7 @@ def _add_trust_options(parser: argparse.ArgumentParser) -> None:
 def create_role(options: argparse.Namespace, output: Output) -> None:
     tags = tags_of(options.tag)
 
-    async def act(client: "KeyClient") -> Any:
+    async def act(client: KeyClient) -> Any:
         policy = await trust_policy_of(client, options)
 
         async def create(boundary: str | None) -> Any:
@@ -227,7 +226,7 @@ def create_role(options: argparse.Namespace, output: Output) -> None:
 
 
 def change_trust(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> None:
+    async def act(client: KeyClient) -> None:
         policy = await trust_policy_of(client, options)
         await client.iam.update_assume_role_policy(role_name=options.name, policy_document=policy)
         await warn_of_unknown_keys(client, policy, "TRUST")
@@ -236,7 +235,7 @@ def change_trust(options: argparse.Namespace, output: Output) -> None:
     output.result({"RoleName": options.name}, lines=[f"role {options.name} has a new trust policy"])
 
 
-async def trust_policy_of(client: "KeyClient", options: argparse.Namespace) -> str:
+async def trust_policy_of(client: KeyClient, options: argparse.Namespace) -> str:
     """Builds the trust policy from the options. Raises CommandFailed."""
     if (options.issuer is None) is not (options.subject is None):
         raise CommandFailed(
@@ -265,7 +264,7 @@ def list_roles(options: argparse.Namespace, output: Output) -> None:
 def describe_role(options: argparse.Namespace, output: Output) -> None:
     holder, lists = Holder("role", options.name), OptionalLists()
 
-    async def act(client: "KeyClient") -> dict[str, Any]:
+    async def act(client: KeyClient) -> dict[str, Any]:
         return {
             "Role": (await client.iam.get_role(role_name=options.name)).role,
             "PolicyNames": await holder.inline_policies(client),
@@ -291,7 +290,7 @@ def update_role(options: argparse.Namespace, output: Output) -> None:
     if not (changes or options.boundary is not None or options.no_boundary):
         raise CommandFailed("nothing to change: give --description, --hours, --boundary or --no-boundary", status=2)
 
-    async def act(client: "KeyClient") -> None:
+    async def act(client: KeyClient) -> None:
         if changes:
             await client.iam.update_role(
                 role_name=options.name, description=options.description, max_session_duration=_session_seconds(options)
@@ -303,7 +302,7 @@ def update_role(options: argparse.Namespace, output: Output) -> None:
 
 
 def delete_role(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> None:
+    async def act(client: KeyClient) -> None:
         from keycluster.client.errors import DeleteConflictException
 
         iam, role = client.iam, options.name
@@ -335,13 +334,13 @@ def _add_boundary_options(create: argparse.ArgumentParser, update: argparse.Argu
     either.add_argument("--no-boundary", action="store_true", help="remove the permissions boundary")
 
 
-async def _with_boundary(
-    client: "KeyClient", options: argparse.Namespace, act: Callable[[str | None], Awaitable[T]]
+async def _with_boundary[T](
+    client: KeyClient, options: argparse.Namespace, act: Callable[[str | None], Awaitable[T]]
 ) -> T:
     return await (act(None) if options.boundary is None else with_policy(client, options.boundary, act))
 
 
-async def _update_boundary(client: "KeyClient", holder: Holder, options: argparse.Namespace) -> None:
+async def _update_boundary(client: KeyClient, holder: Holder, options: argparse.Namespace) -> None:
     if options.no_boundary:
         await holder.call(client, "delete_{}_permissions_boundary")
     elif options.boundary is not None:
@@ -349,7 +348,7 @@ async def _update_boundary(client: "KeyClient", holder: Holder, options: argpars
         await with_policy(client, options.boundary, lambda arn: holder.call(client, method, permissions_boundary=arn))
 
 
-async def _call_tagging(kind: str, client: "KeyClient", name: str, verb: str, arguments: dict[str, Any]) -> None:
+async def _call_tagging(kind: str, client: KeyClient, name: str, verb: str, arguments: dict[str, Any]) -> None:
     await Holder(kind, name).call(client, verb + "_{}", **arguments)
 
 

@@ -2,7 +2,7 @@
 
 import argparse
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.access.iam_holders import (
     KINDS,
@@ -24,7 +24,6 @@ from keycluster.cli.common.policy_documents import warn_of_unknown_keys
 if TYPE_CHECKING:
     from keycluster import KeyClient
 
-T = TypeVar("T")
 
 UPDATE_DESCRIPTION: Final = (
     "Adds a version to a managed policy and puts it into effect. A policy keeps up to five versions, and `set-default` "
@@ -33,7 +32,7 @@ UPDATE_DESCRIPTION: Final = (
 ATTACHED, BOUNDARY = "PermissionsPolicy", "PermissionsBoundary"
 
 
-def add_to(policies: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(policies: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     create = region_command(policies, "create", "create a managed policy", _create)
     create.add_argument("name", metavar="NAME", help="the policy name")
     create.add_argument("--path", metavar="/PATH/", help="the path in the policy's ARN")
@@ -66,10 +65,10 @@ def add_to(policies: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     what.add_argument("--all", action="store_true", help="also detach the policy everywhere, and delete its versions")
 
 
-def _on_policy(options: argparse.Namespace, act: Callable[["KeyClient", str], Awaitable[T]]) -> tuple[T, str]:
+def _on_policy[T](options: argparse.Namespace, act: Callable[[KeyClient, str], Awaitable[T]]) -> tuple[T, str]:
     """Runs `act` with a client and the policy's ARN. Returns its result, and the ARN."""
 
-    async def with_arn(client: "KeyClient") -> tuple[T, str]:
+    async def with_arn(client: KeyClient) -> tuple[T, str]:
         async def run(arn: str) -> tuple[T, str]:
             return await act(client, arn), arn
 
@@ -78,14 +77,14 @@ def _on_policy(options: argparse.Namespace, act: Callable[["KeyClient", str], Aw
     return with_client(options, with_arn)
 
 
-async def _call_tagging(client: "KeyClient", name: str, verb: str, arguments: dict[str, Any]) -> None:
+async def _call_tagging(client: KeyClient, name: str, verb: str, arguments: dict[str, Any]) -> None:
     await with_policy(client, name, lambda arn: getattr(client.iam, f"{verb}_policy")(policy_arn=arn, **arguments))
 
 
 def _create(options: argparse.Namespace, output: Output) -> None:
     tags = tags_of(options.tag)
 
-    async def act(client: "KeyClient") -> Any:
+    async def act(client: KeyClient) -> Any:
         text = await document_of(client, options)
         answer = await client.iam.create_policy(
             policy_name=options.name,
@@ -114,7 +113,7 @@ def _list(options: argparse.Namespace, output: Output) -> None:
 def _describe(options: argparse.Namespace, output: Output) -> None:
     lists = OptionalLists()
 
-    async def act(client: "KeyClient", arn: str) -> tuple[Any, list[Any], list[Holder], list[Holder]]:
+    async def act(client: KeyClient, arn: str) -> tuple[Any, list[Any], list[Holder], list[Holder]]:
         return (
             (await client.iam.get_policy(policy_arn=arn)).policy,
             await lists.read("Versions", _versions(client, arn)),
@@ -140,11 +139,11 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
     output.table(["", ""], rows, value={"Policy": policy, "Versions": versions, **holders, **lists.json})
 
 
-async def _versions(client: "KeyClient", arn: str) -> list[Any]:
+async def _versions(client: KeyClient, arn: str) -> list[Any]:
     return await all_pages(client.paginate(client.iam.list_policy_versions, policy_arn=arn), "versions")
 
 
-async def _holders(client: "KeyClient", arn: str, usage: str) -> list[Holder]:
+async def _holders(client: KeyClient, arn: str, usage: str) -> list[Holder]:
     holders: list[Holder] = []
     async for page in client.paginate(client.iam.list_entities_for_policy, policy_arn=arn, policy_usage_filter=usage):
         for kind in KINDS:
@@ -153,7 +152,7 @@ async def _holders(client: "KeyClient", arn: str, usage: str) -> list[Holder]:
 
 
 def _show(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient", arn: str) -> Any:
+    async def act(client: KeyClient, arn: str) -> Any:
         version = options.version or (await client.iam.get_policy(policy_arn=arn)).policy.default_version_id
         return await client.iam.get_policy_version(policy_arn=arn, version_id=version)
 
@@ -162,7 +161,7 @@ def _show(options: argparse.Namespace, output: Output) -> None:
 
 
 def _update(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> Any:
+    async def act(client: KeyClient) -> Any:
         text = await document_of(client, options)  # Once only: the file may be a pipe.
 
         async def add_version(arn: str) -> Any:
@@ -206,7 +205,7 @@ def _delete(options: argparse.Namespace, output: Output) -> None:
         output.result(value, lines=[f"{options.version} of policy {options.name} is deleted"])
         return
 
-    async def act(client: "KeyClient", arn: str) -> None:
+    async def act(client: KeyClient, arn: str) -> None:
         if options.all and ":iam::aws:" not in arn:  # Deleting one of AWS's fails, so it must stay attached.
             await _free(client, arn)
         await client.iam.delete_policy(policy_arn=arn)
@@ -215,7 +214,7 @@ def _delete(options: argparse.Namespace, output: Output) -> None:
     output.result({"PolicyArn": arn}, lines=[f"policy {options.name} is deleted"])
 
 
-async def _free(client: "KeyClient", arn: str) -> None:
+async def _free(client: KeyClient, arn: str) -> None:
     """Detaches a policy and deletes its other versions. Raises CommandFailed, with no change, if it is a boundary."""
     if bounded := await _holders(client, arn, BOUNDARY):
         first = bounded[0]

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
 
 
-def add_to(policies: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(policies: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     put = region_command(
         policies,
         "put",
@@ -47,7 +47,7 @@ def add_document_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-async def document_of(client: "KeyClient", options: argparse.Namespace) -> str:
+async def document_of(client: KeyClient, options: argparse.Namespace) -> str:
     """Returns the identity policy that the options of `add_document_options` give. Raises CommandFailed."""
     if (options.allow is None) is not (options.on is None):
         raise CommandFailed("--allow and --on go together", hint="--on '*' means every key")
@@ -56,7 +56,7 @@ async def document_of(client: "KeyClient", options: argparse.Namespace) -> str:
     return allowing(options.allow, [await _resource(client, key) for key in options.on])
 
 
-async def _resource(client: "KeyClient", key: str) -> str:
+async def _resource(client: KeyClient, key: str) -> str:
     """Resolves a key to the ARN for a policy's Resource. An alias ARN there would not match operations on the key."""
     if key == "*" or (key.startswith("arn:") and ":alias/" not in key):
         return key
@@ -66,7 +66,7 @@ async def _resource(client: "KeyClient", key: str) -> str:
 def put_policy(options: argparse.Namespace, output: Output) -> None:
     holder = holder_of(options)
 
-    async def act(client: "KeyClient") -> str:
+    async def act(client: KeyClient) -> str:
         text = await document_of(client, options)
         await holder.call(client, "put_{}_policy", policy_name=options.name, policy_document=text)
         await warn_of_unknown_keys(client, text, "IDENTITY")

@@ -2,7 +2,7 @@
 
 import argparse
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from keycluster.cli.common.arguments import pair
 from keycluster.cli.common.connection import region_command, with_client
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
     from keycluster.client.iam import IamOperations
 
-T = TypeVar("T")
 
 CREATE_DESCRIPTION: Final = (
     "Sets the audiences that this account accepts from an issuer, in place of those that the operator registered. "
@@ -22,7 +21,7 @@ CREATE_DESCRIPTION: Final = (
 )
 
 
-def add_commands(providers: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_commands(providers: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     def command(
         name: str, help_text: str, run: Callable[..., None], description: str = "", **traits: Unpack[Traits]
     ) -> argparse.ArgumentParser:
@@ -102,7 +101,7 @@ def delete(options: argparse.Namespace, output: Output) -> None:
     _report(output, arn, f"deleted {arn}: its tokens are rejected, and their sessions last until they expire")
 
 
-async def provider_arn(client: "KeyClient", url: str) -> str:
+async def provider_arn(client: KeyClient, url: str) -> str:
     """Returns the ARN of the account's provider for an issuer URL. An ARN is returned unchanged."""
     if url.startswith("arn:"):
         return url
@@ -110,12 +109,12 @@ async def provider_arn(client: "KeyClient", url: str) -> str:
     return f"arn:{partition}:iam::{account}:oidc-provider/{url.removeprefix('https://')}"
 
 
-def _call(
-    options: argparse.Namespace, method: "Callable[[IamOperations], Callable[..., Awaitable[T]]]", **arguments: Any
+def _call[T](
+    options: argparse.Namespace, method: Callable[[IamOperations], Callable[..., Awaitable[T]]], **arguments: Any
 ) -> tuple[str, T]:
     """Calls an IAM method on the provider that the options name. Returns the provider's ARN and the response."""
 
-    async def act(client: "KeyClient") -> tuple[str, T]:
+    async def act(client: KeyClient) -> tuple[str, T]:
         arn = await provider_arn(client, options.url)
         return arn, await method(client.iam)(open_id_connect_provider_arn=arn, **arguments)
 

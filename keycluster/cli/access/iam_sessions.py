@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def list_sessions(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> "list[RoleSession]":
+    async def act(client: KeyClient) -> list[RoleSession]:
         pages = client.paginate(client.list_role_sessions, role_name=role_name(options.role))
         return [session async for page in pages for session in page.sessions]
 

@@ -33,7 +33,7 @@ POLICIES: Final = {
 LIMITS: Final = {"permissions boundary": "the permissions boundary", "session policy": "a session policy"}
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     simulate = region_command(
         commands, "simulate", "check whether a principal may perform an action, and why", _simulate,
         description=DESCRIPTION,
@@ -73,7 +73,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def _simulate(options: argparse.Namespace, output: Output) -> int:
     token, policy = _token(options.who), session_policy(options)
 
-    async def act(client: "KeyClient") -> "SimulateAccessResponse":
+    async def act(client: KeyClient) -> SimulateAccessResponse:
         return await client.simulate_access(
             principal=options.who if token is None else None,
             web_identity_token=token,
@@ -98,7 +98,7 @@ def _token(who: str) -> str | None:
     return read_text_file(Path(who.removeprefix(FROM_FILE)), "an identity token", bytes_max=TOKEN_BYTES_MAX).strip()
 
 
-def _conditions(texts: list[str]) -> "list[ConditionKeyValues] | None":
+def _conditions(texts: list[str]) -> list[ConditionKeyValues] | None:
     """Parses --condition options. A repeated name becomes a multivalued condition key."""
     found: dict[str, list[str]] = {}
     for name, value in map(pair, texts):
@@ -106,7 +106,7 @@ def _conditions(texts: list[str]) -> "list[ConditionKeyValues] | None":
     return [keycluster.ConditionKeyValues(name=name, values=tuple(values)) for name, values in found.items()] or None
 
 
-def _explained(answer: "SimulateAccessResponse", action: str) -> Iterator[str]:
+def _explained(answer: SimulateAccessResponse, action: str) -> Iterator[str]:
     yield f"{'allowed' if answer.allowed else 'not allowed'}: {answer.reason}"
     if answer.denied_action is not None:
         yield f"  session tags need {answer.denied_action}"
@@ -123,21 +123,21 @@ def _explained(answer: "SimulateAccessResponse", action: str) -> Iterator[str]:
         yield f"  missing in {_whose(answer)}: {json.dumps(_missing(answer, action))}"
 
 
-def _place(statement: "Statement") -> str:
+def _place(statement: Statement) -> str:
     sid = f" ({statement.sid})" if statement.sid else ""
     name = POLICIES.get(statement.policy_type, f"{statement.policy_type} {statement.policy_name}")
     group = f", attached to group {statement.group}" if statement.group else ""
     return f"statement {statement.number}{sid} of {name}{group}"
 
 
-def _whose(answer: "SimulateAccessResponse") -> str:
+def _whose(answer: SimulateAccessResponse) -> str:
     if answer.missing in POLICIES or answer.missing in LIMITS:
         return (POLICIES | LIMITS)[answer.missing]
     kind, *names = resource_of(answer.principal).split("/")
     return f"a policy of role {names[0]}" if kind == "assumed-role" else f"a policy of {kind} {names[-1]}"
 
 
-def _missing(answer: "SimulateAccessResponse", action: str) -> dict[str, Any]:
+def _missing(answer: SimulateAccessResponse, action: str) -> dict[str, Any]:
     """Builds the policy statement that would allow the denied request."""
     if answer.subject is not None:
         of_token = {"StringEquals": {f"{answer.principal.partition('/')[2]}:sub": answer.subject}}

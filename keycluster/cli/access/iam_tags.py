@@ -21,7 +21,7 @@ def add_tag_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--tag", action="append", default=[], metavar="KEY=VALUE", help="add a tag (repeatable)")
 
 
-def add_tag_commands(commands: "argparse._SubParsersAction[argparse.ArgumentParser]", noun: str, call: Call) -> None:
+def add_tag_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser], noun: str, call: Call) -> None:
     tag = region_command(commands, "tag", "add or update tags", partial(_tag, noun, call))
     untag = region_command(commands, "untag", "remove tags", partial(_untag, noun, call))
     for parser in (tag, untag):
@@ -30,14 +30,14 @@ def add_tag_commands(commands: "argparse._SubParsersAction[argparse.ArgumentPars
     untag.add_argument("tag_keys", nargs="+", metavar="TAG", help="the keys of the tags to remove")
 
 
-def tags_of(texts: list[str]) -> "list[Tag] | None":
+def tags_of(texts: list[str]) -> list[Tag] | None:
     """Parses KEY=VALUE arguments. Returns None if there are none. Raises CommandFailed."""
     from keycluster.cluster.wire.iam import Tag
 
     return [Tag(key=key, value=value) for key, value in map(pair, texts)] or None
 
 
-def tag_lines(tags: "Sequence[Tag] | None") -> list[str]:
+def tag_lines(tags: Sequence[Tag] | None) -> list[str]:
     return [f"{tag.key}={tag.value}" for tag in tags or ()]
 
 

@@ -21,7 +21,7 @@ DESCRIPTION: Final = (
 )
 
 
-def add_to(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(group: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     assume = region_command(group, "assume-role", "assume a role and get temporary credentials", assume_role)
     assume.add_argument("role", metavar="ROLE", help="the role's ARN, or its name in this account")
     assume.add_argument(
@@ -82,7 +82,7 @@ def session_policy(options: argparse.Namespace) -> str | None:
     return None if options.policy is None else read_document(options.policy)
 
 
-async def policy_arns(client: "KeyClient", options: argparse.Namespace) -> list[str]:
+async def policy_arns(client: KeyClient, options: argparse.Namespace) -> list[str]:
     named = (name if name.startswith(("arn:", "policy/")) else f"policy/{name}" for name in options.policy_arn)
     return [await whole_arn(client, name) for name in named]
 
@@ -92,7 +92,7 @@ def assume_role(options: argparse.Namespace, output: Output) -> None:
 
     policy = session_policy(options)
 
-    async def act(client: "KeyClient") -> Any:
+    async def act(client: KeyClient) -> Any:
         role = options.role if options.role.startswith(("arn:", "role/")) else f"role/{options.role}"
         return await client.sts.assume_role(
             role_arn=await whole_arn(client, role),

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     organisations = (
         noun(commands, "account")
         .add_parser("organisation", help="group accounts for policies with aws:PrincipalOrgID")
@@ -40,7 +40,7 @@ def _add(options: argparse.Namespace, output: Output) -> None:
     # Policies write the path with the organisation's id before it and a slash after it.
     path = (options.path or "").removeprefix(f"{organisation}/").removesuffix("/")
 
-    async def act(client: "KeyClient") -> str:
+    async def act(client: KeyClient) -> str:
         account = await account_id_of(client, options.account)
         await client.add_account_to_organisation(account=account, organisation_id=organisation, path=path or None)
         return account
@@ -51,7 +51,7 @@ def _add(options: argparse.Namespace, output: Output) -> None:
 
 
 def _remove(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> str:
+    async def act(client: KeyClient) -> str:
         account = await account_id_of(client, options.account)
         await client.remove_account_from_organisation(account=account)
         return account

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from keycluster import KeyClient
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     services = noun(commands, "service")
     create = region_command(
         services, "create", "register a service and print its access key (operators only)", _create, custody=True
@@ -34,7 +34,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def _create(options: argparse.Namespace, output: Output) -> None:
     registered: list[str] = []
 
-    async def act(client: "KeyClient") -> Any:
+    async def act(client: KeyClient) -> Any:
         account = options.account and await account_id_of(client, options.account)
         service = await client.register_service(name=options.name, account=account)
         registered.append(service.account)

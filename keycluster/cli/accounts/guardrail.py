@@ -22,7 +22,7 @@ RESET: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     guardrail = (
         noun(commands, "account")
         .add_parser("guardrail", help="forbid actions in all accounts")
@@ -63,7 +63,7 @@ def _show(options: argparse.Namespace, output: Output) -> None:
 def _set(options: argparse.Namespace, output: Output) -> None:
     text = read_document(options.policy)
 
-    async def act(client: "KeyClient") -> None:
+    async def act(client: KeyClient) -> None:
         await client.set_guardrail(policy=text)
         await warn_of_unknown_keys(client, text, "IDENTITY")
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.admin import AccountEntry, AccountErasure
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     accounts = noun(commands, "account")
     region_command(accounts, "list", "list accounts with their names, states and keys (operators only)", _list)
     describe = region_command(
@@ -49,7 +49,7 @@ def _list(options: argparse.Namespace, output: Output) -> None:
     output.table(columns, rows, value={"Accounts": accounts})
 
 
-async def _accounts(client: "KeyClient") -> list[dict[str, Any]]:
+async def _accounts(client: KeyClient) -> list[dict[str, Any]]:
     """Before region version 7 there is no list of accounts, but each has a root access key or is a service's."""
     from keycluster.client import errors
     from keycluster.reports.last_use import if_allowed
@@ -57,7 +57,7 @@ async def _accounts(client: "KeyClient") -> list[dict[str, Any]]:
     entries: dict[str, AccountEntry]
     try:
         entries = {entry.account: entry for entry in await all_accounts(client)}
-    except (errors.UnsupportedOperationException, errors.UnknownOperationException):
+    except errors.UnsupportedOperationException, errors.UnknownOperationException:
         entries = {}
     # The scope `accounts` may list only the accounts.
     access_keys = await (if_allowed(all_access_keys(client)) if entries else all_access_keys(client))
@@ -88,7 +88,7 @@ async def _accounts(client: "KeyClient") -> list[dict[str, Any]]:
 
 
 def _describe(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> "AccountEntry":
+    async def act(client: KeyClient) -> AccountEntry:
         from keycluster.client import errors
 
         entry = await account_of(client, options.account)
@@ -106,7 +106,7 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
     output.result(account, lines=[printable(f"{name:<16}{text}") for name, text in rows])
 
 
-def _rows(account: "AccountEntry") -> Iterator[tuple[str, str]]:
+def _rows(account: AccountEntry) -> Iterator[tuple[str, str]]:
     yield "account", account.account
     yield "name", account.name or "-"
     yield "state", account.state or "-"
@@ -119,7 +119,7 @@ def _rows(account: "AccountEntry") -> Iterator[tuple[str, str]]:
         yield "erasure due", when(account.closes_at)
 
 
-def _erasure_rows(erasure: "AccountErasure") -> Iterator[tuple[str, str]]:
+def _erasure_rows(erasure: AccountErasure) -> Iterator[tuple[str, str]]:
     yield "erased", "not yet" if erasure.erased is None else when(erasure.erased)
     if erasure.waiting:
         yield "waiting", erasure.waiting

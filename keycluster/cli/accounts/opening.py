@@ -26,7 +26,7 @@ class _AccountExists(Exception):
     """Another command has just created the account, so there is no secret to save."""
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     accounts = noun(commands, "account")
     create = region_command(
         accounts,
@@ -86,7 +86,7 @@ def _create(options: argparse.Namespace, output: Output) -> None:
         print(f"{options.save} wasn't written: {_new_root_key(options.name)}", file=sys.stderr)
 
 
-def _request(options: argparse.Namespace, trust_policy: str | None = None) -> "CreateAccountResponse":
+def _request(options: argparse.Namespace, trust_policy: str | None = None) -> CreateAccountResponse:
     return with_client(
         options,
         lambda client: client.create_account(
@@ -119,11 +119,11 @@ def _new_root_key(name: str) -> str:
     return f"`keycluster access-key create --account {name} --save FILE` gives it a new root access key"
 
 
-def _facts(made: "CreateAccountResponse") -> dict[str, Any]:
+def _facts(made: CreateAccountResponse) -> dict[str, Any]:
     return {"Account": made.account, "Name": made.name, "IsNew": made.is_new}
 
 
-def _report(made: "CreateAccountResponse", output: Output) -> None:
+def _report(made: CreateAccountResponse, output: Output) -> None:
     account = f"account {made.name} ({made.account})"
     lines = [f"created {account}" if made.is_new else f"{account} exists: nothing was changed"]
     output.result(made, lines=lines + ([f"its administrator is {made.role_arn}"] if made.role_arn else []))

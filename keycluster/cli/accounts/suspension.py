@@ -26,7 +26,7 @@ CLOSE: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     accounts = noun(commands, "account")
     suspend = region_command(
         accounts,
@@ -72,13 +72,13 @@ def _days(text: str) -> int:
     return days
 
 
-async def _named(client: "KeyClient", texts: Iterable[str]) -> "list[AccountEntry]":
+async def _named(client: KeyClient, texts: Iterable[str]) -> list[AccountEntry]:
     """Looks up all accounts before any is changed, so that a typing error changes none."""
     found = [await account_of(client, text) for text in texts]
     return list({entry.account: entry for entry in found}.values())
 
 
-async def stolen_key(client: "KeyClient", options: argparse.Namespace) -> "AccessKeyEntry | None":
+async def stolen_key(client: KeyClient, options: argparse.Namespace) -> AccessKeyEntry | None:
     """Returns the access key that --created-by names, if it is given."""
     if bool(options.accounts) == (options.created_by is not None):
         raise CommandFailed("give either accounts, or --created-by", status=2)
@@ -99,7 +99,7 @@ def _own_key(options: argparse.Namespace) -> str:
     return read_region(endpoints_file(options), options.region).credentials.access_key_id
 
 
-async def to_suspend(client: "KeyClient", options: argparse.Namespace) -> "list[AccountEntry]":
+async def to_suspend(client: KeyClient, options: argparse.Namespace) -> list[AccountEntry]:
     if options.created_by is None:
         return await _named(client, options.accounts)
     return await all_accounts(client, creator=options.created_by)
@@ -114,7 +114,7 @@ def _suspend(options: argparse.Namespace, output: Output) -> None:
         if not output.json:
             print(line, flush=True)
 
-    async def act(client: "KeyClient") -> None:
+    async def act(client: KeyClient) -> None:
         if (key := await stolen_key(client, options)) is not None:
             if key.active:  # First, or its thief could create an account that the list lacks.
                 await client.deactivate_access_key(access_key_id=key.access_key_id)
@@ -138,7 +138,7 @@ def _resume(options: argparse.Namespace, output: Output) -> None:
     if len(options.accounts) > RESUMED_ACCOUNTS_MAX:
         raise CommandFailed(f"one command resumes at most {RESUMED_ACCOUNTS_MAX:,} accounts", status=2)
 
-    async def act(client: "KeyClient") -> "list[AccountEntry]":
+    async def act(client: KeyClient) -> list[AccountEntry]:
         entries = await _named(client, options.accounts)
         if inactive := [entry.account for entry in entries if entry.state != "Active"]:  # Else no approval is needed.
             await client.resume_accounts(accounts=inactive)
@@ -157,7 +157,7 @@ def _resume(options: argparse.Namespace, output: Output) -> None:
 def _close(options: argparse.Namespace, output: Output) -> None:
     from keycluster.reports.impacts.accounts import label
 
-    async def act(client: "KeyClient") -> None:
+    async def act(client: KeyClient) -> None:
         entry = await account_of(client, options.account)
         closed = await client.close_account(account=entry.account, pending_window_in_days=options.days)
         line = f"account {label(entry)} is suspended, and will be erased at {when(closed.closes_at)}"

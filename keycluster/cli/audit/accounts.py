@@ -30,7 +30,7 @@ class Account(NamedTuple):
     def __str__(self) -> str:
         return f"{self.name} ({self.id})" if self.name else self.id
 
-    def reader(self, client: "KeyClient", node: str | None = None) -> "Operations":
+    def reader(self, client: KeyClient, node: str | None = None) -> Operations:
         if self.is_own:
             return client if node is None else client.at(node)
         reads = client.for_account(self.id)
@@ -55,20 +55,20 @@ def _name_or_id(text: str) -> str:
     return text
 
 
-async def one_in_region(client: "KeyClient", text: str | None) -> Account:
+async def one_in_region(client: KeyClient, text: str | None) -> Account:
     """Returns the account with this name or id, or else the access key's."""
     own = (await client.sts.get_caller_identity()).account or ""
     account = own if text is None else await account_id_of(client, text)
     return Account(account, is_own=account == own)
 
 
-async def all_in_region(client: "KeyClient") -> list[Account]:
+async def all_in_region(client: KeyClient) -> list[Account]:
     """Includes closed accounts, and those of services."""
     from keycluster import errors
 
     try:
         named = {one.account: one.name or "" for one in await all_accounts(client)}
-    except (errors.AccessDeniedException, errors.UnsupportedOperationException, errors.UnknownOperationException):
+    except errors.AccessDeniedException, errors.UnsupportedOperationException, errors.UnknownOperationException:
         raise CommandFailed(f"--all-accounts {NEEDS_TEXT}", status=MISTAKEN) from None
     of_services = {one.account: "" for one in await all_services(client)}
     return [Account(*one) for one in sorted((of_services | named).items())]
@@ -82,7 +82,7 @@ def check_auditor(error: Exception, account: Account) -> None:
         raise CommandFailed(f"reading account {account} {NEEDS_TEXT}", code=error.code, status=MISTAKEN) from None
 
 
-def id_in_files(text: str, names: "Mapping[str, str]") -> str:
+def id_in_files(text: str, names: Mapping[str, str]) -> str:
     """Returns the id for a name, given each account's name. Raises CommandFailed."""
     for account, name in names.items():
         if name == text:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import asdict, replace
 
@@ -46,7 +46,7 @@ def search_region(
         else:
             print_record(event.cloud_trail_event.encode())
 
-    async def act(client: "KeyClient") -> SearchResult:
+    async def act(client: KeyClient) -> SearchResult:
         if request.in_all_accounts:
             return await _AllAccounts(client, request, failed).search(take, count, prints=prints)
         account = await one_in_region(client, options.account) if options.account else Account("", is_own=True)
@@ -65,7 +65,7 @@ def search_region(
 
 
 async def _search_one(
-    client: "KeyClient", account: Account, request: LookupEventsRequest, take: Take, *, count: float, prints: bool
+    client: KeyClient, account: Account, request: LookupEventsRequest, take: Take, *, count: float, prints: bool
 ) -> SearchResult:
     end = min(request.end_time or math.inf, datetime.now(UTC).timestamp())
     hours = None if request.start_time is None else max(1, int(end - request.start_time) // 3_600)
@@ -97,7 +97,7 @@ class _Searched:
 class _AllAccounts:
     """Merges the accounts' searches. A node searches one page at a time, so this asks for one at a time."""
 
-    def __init__(self, client: "KeyClient", request: LookupEventsRequest, failed: list[str]) -> None:
+    def __init__(self, client: KeyClient, request: LookupEventsRequest, failed: list[str]) -> None:
         """`failed` receives an omission for each account that couldn't be read."""
         self._client = client
         self._request = request
@@ -129,7 +129,10 @@ class _AllAccounts:
         return self._merged(searches)
 
     async def _fetch(self, one: _Searched, count: float) -> None:
-        paging = {"max_results": int(min(EVENTS_PER_CALL, count)), "next_token": one.result.last.next_token}
+        paging: dict[str, Any] = {
+            "max_results": int(min(EVENTS_PER_CALL, count)),
+            "next_token": one.result.last.next_token,
+        }
         failure = None
         try:
             if not self._failures.are_too_many:
@@ -139,7 +142,7 @@ class _AllAccounts:
                 one.bound = page.searched_until if page.next_token else None
                 self._failures.reset()
                 return
-        except (errors.InvalidLookupAttributesException, errors.InvalidTimeRangeException):
+        except errors.InvalidLookupAttributesException, errors.InvalidTimeRangeException:
             raise  # The request is wrong for all accounts.
         except (errors.KmsError, errors.KeyClientError) as error:
             failure = error

@@ -19,7 +19,7 @@ DESCRIPTION: Final = (
 )
 
 
-def add_to(audit: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(audit: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = audit.add_parser("summarise", help="build the missing summaries of a trail", description=DESCRIPTION)
     add_places(parser)
     parser.add_argument(
@@ -63,7 +63,7 @@ def _summarise(options: argparse.Namespace, output: Output) -> int:
     return progress.report(output)
 
 
-def _check_owner(source: "Source") -> None:
+def _check_owner(source: Source) -> None:
     from keycluster.node.audit_tools.reading.sources import ROOT, DirectorySource
 
     if isinstance(source, DirectorySource) and os.geteuid() == 0 and (owner := (source.root / ROOT).stat().st_uid):

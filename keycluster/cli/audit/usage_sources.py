@@ -5,7 +5,8 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from itertools import batched
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import anyio
 
@@ -18,7 +19,6 @@ from keycluster.client import errors
 from keycluster.client.trail_search import usage_omissions
 from keycluster.cluster.wire.trail import KeyUsage
 from keycluster.node.audit_tools.reading.account_names import account_names, accounts_in
-from keycluster.node.audit_tools.reading.files import batched
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.prices import Bill, Line
 from keycluster.node.audit_tools.reading.recorded_gaps import Incidents
@@ -114,7 +114,7 @@ def _report_of(account: Account, month: Month, outcome: Report | Exception | Non
 
 
 def fetch_usage(options: argparse.Namespace, take: Take) -> None:
-    async def fetch_one(client: "KeyClient") -> Report:
+    async def fetch_one(client: KeyClient) -> Report:
         account = await one_in_region(client, options.account)
         with file_progress("counting", None, prints=False) as show:
             try:
@@ -129,7 +129,7 @@ def fetch_usage(options: argparse.Namespace, take: Take) -> None:
         take(with_client(options, fetch_one))
 
 
-async def _fetch_all(options: argparse.Namespace, take: Take, client: "KeyClient") -> None:
+async def _fetch_all(options: argparse.Namespace, take: Take, client: KeyClient) -> None:
     accounts, failures = await all_in_region(client), Failures()
     month = options.month or _month_of(datetime.now(UTC))  # All bills are of one month, even if it ends meanwhile.
     outcomes: dict[Account, Report | Exception] = {}
@@ -153,7 +153,7 @@ async def _fetch_all(options: argparse.Namespace, take: Take, client: "KeyClient
 
 
 async def _fetch(
-    client: "KeyClient", account: Account, month: Month | None, options: argparse.Namespace, show: Show
+    client: KeyClient, account: Account, month: Month | None, options: argparse.Namespace, show: Show
 ) -> Report:
     """Waits for the report that the node is computing, if any: its cached one may be days old."""
     fields = {"no_summaries": options.no_summaries or None, "by_owner": options.by_owner or None}
@@ -169,7 +169,8 @@ async def _fetch(
         raise CommandFailed(f"node {report.status.node} can't count by owner", hint=hint)
     keys, page = list(report.keys), report
     while page.next_marker is not None:
-        page = await node.get_usage(**fields | {"month": report.month, "marker": page.next_marker})
+        paging: dict[str, Any] = {"month": report.month, "marker": page.next_marker}
+        page = await node.get_usage(**fields | paging)
         keys += page.keys
 
     status = report.status

@@ -17,7 +17,7 @@ STOP_DESCRIPTION: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     archive = noun(commands, "region").add_parser("archive", help="override or end the continuous archive")
     verbs = archive.add_subparsers(title="commands", metavar="COMMAND", required=True)
     region_command(

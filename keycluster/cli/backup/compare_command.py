@@ -18,7 +18,7 @@ DESCRIPTION: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     summary = "show what would change for applications that return from another region"
     parser = region_command(noun(commands, "region"), "compare", summary, _run, description=DESCRIPTION)
     parser.add_argument("other", type=Path, metavar="FILE", help="an operator's endpoints file for the other region")

@@ -84,7 +84,7 @@ class DirectoryDestination:
 class BucketDestination:
     """Stores backups in an S3 bucket. Each is staged in the temporary directory."""
 
-    def __init__(self, bucket: "Bucket", output: Output = QUIET, is_own_key: IsOwnKey = lambda _: False) -> None:
+    def __init__(self, bucket: Bucket, output: Output = QUIET, is_own_key: IsOwnKey = lambda _: False) -> None:
         """Raises CommandFailed if obstore isn't installed, or the bucket is unusable."""
         from keycluster.cluster.environment import ObjectStoreUnfit
         from keycluster.node.system.environment import open_bucket
@@ -156,12 +156,12 @@ class BucketDestination:
             raise CommandFailed(f"{self._bucket}: {failure}") from None
 
 
-def open_place(place: "Path | Bucket", output: Output = QUIET, is_own_key: IsOwnKey = lambda _: False) -> Destination:
+def open_place(place: Path | Bucket, output: Output = QUIET, is_own_key: IsOwnKey = lambda _: False) -> Destination:
     return DirectoryDestination(place) if isinstance(place, Path) else BucketDestination(place, output, is_own_key)
 
 
 @contextmanager
-def local_copy(backup: "Path | Bucket", output: Output) -> Iterator[Path]:
+def local_copy(backup: Path | Bucket, output: Output) -> Iterator[Path]:
     """The path itself, or a temporary copy of the object that an s3:// address names. Raises CommandFailed."""
     if isinstance(backup, Path):
         yield backup

@@ -31,7 +31,7 @@ def pointing_to_hidden_versions(place: Path | Bucket, options: argparse.Namespac
         raise
 
 
-def hidden_end(timeline: "Timeline", options: argparse.Namespace) -> str | None:
+def hidden_end(timeline: Timeline, options: argparse.Namespace) -> str | None:
     """Returns a line if a bucket hides the timeline's last segments. The rest would pass for a whole timeline."""
     if options.hidden_versions or not isinstance(place := parse_place(str(timeline)), Bucket):
         return None
@@ -43,7 +43,7 @@ def hidden_end(timeline: "Timeline", options: argparse.Namespace) -> str | None:
     return "its last segments were deleted" if is_hidden else None
 
 
-async def _is_end_hidden(timeline: "Timeline", bucket: Bucket) -> bool:
+async def _is_end_hidden(timeline: Timeline, bucket: Bucket) -> bool:
     """Pruning deletes nothing beyond the newest snapshot."""
     from keycluster.node.object_stores.bucket_versions import FirstVersions
 

@@ -19,7 +19,7 @@ async def deliver_records(client: KeyClient) -> list[str]:
     for member in (await client.node_status()).members:
         try:
             is_delivered = member.role is None or (await client.at(member.node_id).deliver_audit_records()).is_delivered
-        except (KeyclusterError, ValueError):  # The endpoints file may lack the node.
+        except KeyclusterError, ValueError:  # The endpoints file may lack the node.
             is_delivered = False
         if not is_delivered:
             late.append(member.node_id)

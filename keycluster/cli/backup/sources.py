@@ -25,7 +25,7 @@ class Source:
     region: str
     recovery_key: str
     """The id of the key that `opened` needs."""
-    opened: "Callable[[OpenRecoveryKey], AbstractContextManager[OpenedBackup]]"
+    opened: Callable[[OpenRecoveryKey], AbstractContextManager[OpenedBackup]]
 
 
 def add_archive_options(parser: argparse.ArgumentParser) -> None:
@@ -48,7 +48,7 @@ def add_archive_options(parser: argparse.ArgumentParser) -> None:
     add_versions_option(group)
 
 
-def add_versions_option(parser: "argparse._ActionsContainer") -> None:
+def add_versions_option(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--hidden-versions",
         action="store_true",
@@ -56,7 +56,7 @@ def add_versions_option(parser: "argparse._ActionsContainer") -> None:
     )
 
 
-def _until(text: str) -> "Until":
+def _until(text: str) -> Until:
     from keycluster.cluster.types import ClusterTime, LogIndex
     from keycluster.node.archive.plan import Until
 
@@ -65,7 +65,7 @@ def _until(text: str) -> "Until":
     return Until(time=ClusterTime(round(moment_of(text).timestamp() * 10**6) * 1_000))
 
 
-def read_backup(path: Path, name: str) -> "BackupFile":
+def read_backup(path: Path, name: str) -> BackupFile:
     """Reads and verifies a backup file. `name` is its name in error messages."""
     from keycluster.node.backup.file import BackupFile
     from keycluster.node.backup.format import BackupRefused
@@ -79,12 +79,12 @@ def read_backup(path: Path, name: str) -> "BackupFile":
 
 @contextmanager
 def open_source(
-    place: "Path | Bucket",
+    place: Path | Bucket,
     options: argparse.Namespace,
     output: Output,
     *,
     region: str | None,
-    environment: "Environment",
+    environment: Environment,
 ) -> Iterator[Source]:
     """Raises CommandFailed if the source can't be restored, so that this is known before the custodians are called.
 
@@ -97,7 +97,7 @@ def open_source(
 
 
 def _open(
-    place: "Path | Bucket", options: argparse.Namespace, output: Output, region: str | None, environment: "Environment"
+    place: Path | Bucket, options: argparse.Namespace, output: Output, region: str | None, environment: Environment
 ) -> Iterator[Source]:
     from keycluster.cli.backup.archive_access import scratch_directory, timelines_at
     from keycluster.cli.backup.archive_restore import ArchiveRestore
@@ -119,7 +119,7 @@ def _open(
 
 @contextmanager
 def open_state(
-    place: "Path | Bucket", output: Output, *, region: str | None, environment: "Environment"
+    place: Path | Bucket, output: Output, *, region: str | None, environment: Environment
 ) -> Iterator[Source]:
     """Like `open_source`, for a place that is no archive."""
     from keycluster.cli.backup.destinations import local_copy
@@ -131,7 +131,7 @@ def open_state(
             yield _backup_file(path, str(place), region, environment)
 
 
-def _data_directory(path: Path, region: str | None, environment: "Environment") -> Source:
+def _data_directory(path: Path, region: str | None, environment: Environment) -> Source:
     from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
     from keycluster.cluster.store.errors import StoreError
     from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
@@ -146,7 +146,7 @@ def _data_directory(path: Path, region: str | None, environment: "Environment") 
     return Source(region, key_id, lambda key: opened_folder(path, key, region=region, environment=environment))
 
 
-def _backup_file(path: Path, name: str, region: str | None, environment: "Environment") -> Source:
+def _backup_file(path: Path, name: str, region: str | None, environment: Environment) -> Source:
     from keycluster.node.backup.format import BackupRefused
 
     file, disk, entropy = read_backup(path, name), environment.disk, environment.entropy
@@ -158,7 +158,7 @@ def _backup_file(path: Path, name: str, region: str | None, environment: "Enviro
     return Source(region, file.head.recovery_key, lambda key: nullcontext(file.open(key, disk=disk, entropy=entropy)))
 
 
-def _checked_region(head: "BackupHead", region: str | None) -> str:
+def _checked_region(head: BackupHead, region: str | None) -> str:
     if region not in (None, head.region):
         raise CommandFailed(
             f"this is a backup of region {head.region}, and the configuration is for {region}",

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 ACCOUNT_HELP: Final = "the account's name or 12-digit id"
 
 
-async def account_of(client: "KeyClient", text: str) -> "AccountEntry":
+async def account_of(client: KeyClient, text: str) -> AccountEntry:
     """Returns the account with this name or id. Raises CommandFailed if there is none."""
     import re
 
@@ -29,10 +29,10 @@ async def account_of(client: "KeyClient", text: str) -> "AccountEntry":
     return found[0]
 
 
-async def account_id_of(client: "KeyClient", text: str) -> str:
+async def account_id_of(client: KeyClient, text: str) -> str:
     """Looks up only a name, so an id may be unused, and works in a region of any version."""
     return text if text.replace("-", "").isdigit() else (await account_of(client, text)).account
 
 
-async def account_ids_of(client: "KeyClient", texts: Iterable[str] | None) -> list[str] | None:
+async def account_ids_of(client: KeyClient, texts: Iterable[str] | None) -> list[str] | None:
     return None if texts is None else [await account_id_of(client, text) for text in texts]

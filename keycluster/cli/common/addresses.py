@@ -30,7 +30,7 @@ class AwsEndpoint:
     """None if clients need no CA besides their system's."""
 
 
-def refreshed(entry: RegionEntry, response: "ListNodesResponse", *, keeps_own: bool = True) -> RegionEntry:
+def refreshed(entry: RegionEntry, response: ListNodesResponse, *, keeps_own: bool = True) -> RegionEntry:
     """Returns the entry with the region's current nodes and public address. Its other fields are preserved.
 
     With `keeps_own`, so are its user's choices: the order of nodes, the AWS address of one that hasn't moved, and all
@@ -52,7 +52,7 @@ def refreshed(entry: RegionEntry, response: "ListNodesResponse", *, keeps_own: b
     return fields
 
 
-def _node_entry(node: "RegionNode", known: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
+def _node_entry(node: RegionNode, known: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
     # The region doesn't know which nodes serve the AWS API over TLS. Usually all do, or none.
     addresses = [str(other.get("aws")) for other in (known.get(node.node_id), *known.values()) if other]
     scheme = "https" if addresses[:1] and addresses[0].startswith("https:") else "http"
@@ -76,7 +76,7 @@ def current_entry(options: argparse.Namespace, *, asks_region: bool = True) -> R
     if not asks_region:
         return entry
 
-    async def list_nodes() -> "ListNodesResponse":
+    async def list_nodes() -> ListNodesResponse:
         async with client_for(endpoints, REFRESH_S_MAX) as client:
             return await client.list_nodes()
 
@@ -88,7 +88,7 @@ def current_entry(options: argparse.Namespace, *, asks_region: bool = True) -> R
         return entry
 
 
-def update_endpoints_file(options: argparse.Namespace, response: "ListNodesResponse", *, keeps_own: bool) -> Path:
+def update_endpoints_file(options: argparse.Namespace, response: ListNodesResponse, *, keeps_own: bool) -> Path:
     """Writes the selected region's `refreshed` entry. Returns the file. Raises CommandFailed or OSError."""
     from keycluster.cli.common.endpoints_file import write_private
     from keycluster.client.endpoints import read_json
@@ -104,7 +104,7 @@ def update_endpoints_file(options: argparse.Namespace, response: "ListNodesRespo
 
 
 def aws_endpoint(
-    entry: RegionEntry, endpoints: "Endpoints", *, node: str | None = None, url: str | None = None, with_ca: bool = True
+    entry: RegionEntry, endpoints: Endpoints, *, node: str | None = None, url: str | None = None, with_ca: bool = True
 ) -> AwsEndpoint:
     """Returns `url`, or the address of `node`, or the public address, or else the first node's. Raises CommandFailed.
 

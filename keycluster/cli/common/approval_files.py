@@ -7,7 +7,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 import msgpack
@@ -31,8 +31,6 @@ _LAYOUT: Final = re.compile(r"[\s>`\u00ad\u200b]+")
 """Characters that e-mail and chat programs add or remove when they wrap, quote or fence a text."""
 _NOT_BASE64: Final = re.compile(r"[^A-Za-z0-9+/]")
 
-F = TypeVar("F", ApprovalRequest, Approval)
-
 
 def expiry_of(request: ApprovalRequest) -> int:
     return min(challenge.expires_s for challenge in request.challenges)
@@ -47,13 +45,13 @@ def request_lines(request: ApprovalRequest) -> list[str]:
     ]
 
 
-def write_signed_file(path: Path, content: F) -> None:
+def write_signed_file[F: (ApprovalRequest, Approval)](path: Path, content: F) -> None:
     """Writes a request or an approval as text that survives e-mail and chat. Raises CommandFailed or OSError."""
     text = f"{_heading(type(content))}\n{b64encode(msgspec.msgpack.encode(content)).decode()}\n"
     write_file(path, text.encode(), replaces=FileKind.EMPTY, is_public=True)
 
 
-def read_signed_file(path: Path, kind: type[F]) -> F:
+def read_signed_file[F: (ApprovalRequest, Approval)](path: Path, kind: type[F]) -> F:
     """Finds a request or an approval in a file, which may be a whole pasted message. Raises CommandFailed."""
     noun = _NOUNS[kind]
     text = read_text(read_bytes(path, f"an {noun}", bytes_max=FILE_BYTES_MAX), lenient=True)
@@ -76,12 +74,12 @@ def _mail_text(text: str) -> str:
     """Decodes the parts of a saved e-mail. Each follows a full stop, so that it can't continue another's Base64."""
     try:
         parts = [part.get_payload(decode=True) for part in email.message_from_bytes(text.encode()).walk()]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     return "".join(f".{read_text(part, lenient=True)}" for part in parts if isinstance(part, bytes))
 
 
-def _heading(kind: type[F]) -> str:
+def _heading[F: (ApprovalRequest, Approval)](kind: type[F]) -> str:
     return f"keycluster {_NOUNS[kind]} 1"
 
 

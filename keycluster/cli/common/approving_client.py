@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from keycluster.cli.common.output import CommandFailed
-from keycluster.client.calls import Operation, R
+from keycluster.client.calls import Operation
 from keycluster.client.endpoints import Endpoints
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.wire.approvals import ApprovalRequest
@@ -23,7 +23,7 @@ class ApprovingClient(KeyClient):
         super().__init__(endpoints, **settings)
         self._approvals = approvals
 
-    async def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> R:  # noqa: ASYNC109
+    async def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> R:  # noqa: ASYNC109
         try:
             return await super()._call(operation, request, timeout)
         except ApprovalRequiredException as required:

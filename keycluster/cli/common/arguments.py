@@ -55,7 +55,7 @@ def moment_of(text: str) -> datetime:
         is_day = re.fullmatch(r"[0-9]{4}(-[0-9]{1,2}){2}", text)  # Unlike ISO 8601, this allows 2026-1-5.
         moment = datetime.strptime(text, "%Y-%m-%d") if is_day else datetime.fromisoformat(text)
         return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         example = "2026-12-20, 2026-12-20T04:00 or 24h (ago)"
         raise argparse.ArgumentTypeError(f"expected a date or a time, such as {example}, not {text[:40]!r}") from None
 

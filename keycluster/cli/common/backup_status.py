@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 HSM_NOTE: Final = "material in HSMs is in no region backup"
 
 
-def backup_summary(status: "NodeStatusResponse | None") -> dict[str, Any] | None:
+def backup_summary(status: NodeStatusResponse | None) -> dict[str, Any] | None:
     """Returns the backup status for --json, or None if no node responded."""
     if status is None or status.backups is None:
         return None
@@ -28,7 +28,7 @@ def backup_summary(status: "NodeStatusResponse | None") -> dict[str, Any] | None
     }
 
 
-def exposure_summary(status: "NodeStatusResponse") -> dict[str, Any] | None:
+def exposure_summary(status: NodeStatusResponse) -> dict[str, Any] | None:
     """Returns the keys that no backup has, for --json, or None while their number is unknown."""
     exposure = None if status.backups is None else status.backups.exposure
     if exposure is None or exposure.keys is None:
@@ -42,12 +42,12 @@ def exposure_summary(status: "NodeStatusResponse") -> dict[str, Any] | None:
     }
 
 
-def archive_summary(status: "NodeStatusResponse") -> dict[str, Any] | None:
+def archive_summary(status: NodeStatusResponse) -> dict[str, Any] | None:
     archive = None if status.backups is None else status.backups.archive
     return None if archive is None else {name: getattr(archive, name) for name in archive.__struct_fields__}
 
 
-def backup_lines(status: "NodeStatusResponse") -> list[str]:
+def backup_lines(status: NodeStatusResponse) -> list[str]:
     lines = [] if status.region_id is None else [f"region id: {printable(status.region_id)}"]
     backups = status.backups
     if backups is None:
@@ -65,7 +65,7 @@ def backup_lines(status: "NodeStatusResponse") -> list[str]:
     return [*lines, f"not backed up: {_exposure_text(status, backups)}"]
 
 
-def _archive_lines(status: "NodeStatusResponse", archive: "ArchiveStatus") -> list[str]:
+def _archive_lines(status: NodeStatusResponse, archive: ArchiveStatus) -> list[str]:
     lines = [f"archive: {printable(archive.place)}"]
     if archive.own_key is not None:
         lines.append("archived up to: nothing that could be read without this region")
@@ -83,7 +83,7 @@ def _archive_lines(status: "NodeStatusResponse", archive: "ArchiveStatus") -> li
     return lines
 
 
-def _exposure_text(status: "NodeStatusResponse", backups: "BackupStatus") -> str:
+def _exposure_text(status: NodeStatusResponse, backups: BackupStatus) -> str:
     exposure = backups.exposure
     if exposure is None or exposure.keys is None or exposure.materials is None:
         return f"unknown, {printable(status.node_id)} is still counting its keys"
@@ -93,18 +93,18 @@ def _exposure_text(status: "NodeStatusResponse", backups: "BackupStatus") -> str
     return f"{'about ' if exposure.approximate else ''}{counts}{oldest} ({HSM_NOTE})"
 
 
-def backup_warning(status: "NodeStatusResponse") -> str | None:
+def backup_warning(status: NodeStatusResponse) -> str | None:
     finding = next(backup_findings(status), None)
     if finding is None:
         return None
     return f"{finding.problem}. {finding.remedy}" + (f" (`{finding.command}`)" if finding.command else "")
 
 
-def backup_age_s(status: "NodeStatusResponse") -> float | None:
+def backup_age_s(status: NodeStatusResponse) -> float | None:
     """Returns the age of the newest backup, or None if unknown. It uses the region's clock, not this machine's."""
     return None if status.backups is None else age_s(status, status.backups.last_backup)
 
 
-def _dated(status: "NodeStatusResponse", moment: float) -> str:
+def _dated(status: NodeStatusResponse, moment: float) -> str:
     age = age_s(status, moment)
     return when(moment) + ("" if age is None else f" ({duration(age)} ago)")

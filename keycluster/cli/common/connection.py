@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar, Unpack
+from typing import TYPE_CHECKING, Final, Unpack
 
 import keycluster
 from keycluster.cli.common.arguments import real_number
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from keycluster import Credentials, Endpoints, KeyClient
     from keycluster.cluster.wire.errors import KmsError
 
-T = TypeVar("T")
 
 ENDPOINTS_FILE = "endpoints.json"  # In the directory of a `keycluster dev` region.
 ENDPOINTS_VARIABLE = "KEYCLUSTER_ENDPOINTS"
@@ -41,7 +40,7 @@ HINTS: Final = (
 """Pairs of an error message's prefix and the hint to print with that error."""
 
 
-def add_region_options(parser: argparse.ArgumentParser) -> "argparse._ArgumentGroup":
+def add_region_options(parser: argparse.ArgumentParser) -> argparse._ArgumentGroup:
     """Adds the options that select a region, and returns their group."""
     group = parser.add_argument_group("region")
     group.add_argument("--dir", type=Path, metavar="DIR", help="the directory of a `keycluster dev` region")
@@ -90,7 +89,7 @@ def add_failover_option(parser: argparse.ArgumentParser, *, required: bool = Fal
 
 
 def region_command(
-    commands: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    commands: argparse._SubParsersAction[argparse.ArgumentParser],
     name: str,
     help_text: str,
     run: Callable[[argparse.Namespace, Output], int | None],
@@ -120,7 +119,7 @@ def endpoints_file(options: argparse.Namespace) -> Path:
     return path
 
 
-def read_region(path: Path, region: str | None) -> "Endpoints":
+def read_region(path: Path, region: str | None) -> Endpoints:
     """Reads one region from an endpoints file. Raises CommandFailed."""
     from keycluster.client.endpoints import read_endpoints
 
@@ -136,7 +135,7 @@ def read_region(path: Path, region: str | None) -> "Endpoints":
         raise CommandFailed(str(error)) from None
 
 
-def stored_access_key(endpoints: "Endpoints") -> "Credentials":
+def stored_access_key(endpoints: Endpoints) -> Credentials:
     """Returns the endpoints file's access key, for a command that passes it on. Raises CommandFailed if it has none."""
     key = endpoints.credentials
     if not key.access_key_id:
@@ -155,7 +154,7 @@ def region_names(path: Path) -> list[str]:
     return list(read_region_names(path))
 
 
-def other_regions(paths: Sequence[Path], own: str) -> "list[Endpoints]":
+def other_regions(paths: Sequence[Path], own: str) -> list[Endpoints]:
     """Reads the regions in endpoints files, each once and without `own`. Raises CommandFailed if a file has none."""
     regions: dict[str, Endpoints] = {}
     for path in paths:
@@ -167,15 +166,15 @@ def other_regions(paths: Sequence[Path], own: str) -> "list[Endpoints]":
 
 
 def client_for(
-    endpoints: "Endpoints",
+    endpoints: Endpoints,
     seconds_max: float,
     *,
     az: str | None = None,
     discover_nodes: bool = False,
-    fallback_regions: "Sequence[Endpoints]" = (),
-    failover_regions: "Sequence[Endpoints]" = (),
-    build: "Callable[..., KeyClient] | None" = None,
-) -> "KeyClient":
+    fallback_regions: Sequence[Endpoints] = (),
+    failover_regions: Sequence[Endpoints] = (),
+    build: Callable[..., KeyClient] | None = None,
+) -> KeyClient:
     """Returns an unopened client that prefers nodes in `az`. Raises CommandFailed if the CA file is unusable.
 
     Node discovery is off by default: most commands are short-lived, and only the requested calls should appear in the
@@ -212,7 +211,7 @@ def _import_client() -> None:
         import keycluster.client.key_client  # noqa: F401
 
 
-def with_client(options: argparse.Namespace, act: "Callable[[KeyClient], Awaitable[T]]") -> T:
+def with_client[T](options: argparse.Namespace, act: Callable[[KeyClient], Awaitable[T]]) -> T:
     """Runs `act` with a connected client. Raises CommandFailed for all expected errors."""
     own = read_region(endpoints_file(options), options.region)
     region = client_for(
@@ -226,7 +225,7 @@ def with_client(options: argparse.Namespace, act: "Callable[[KeyClient], Awaitab
     return run_calls(run)
 
 
-def _approving(options: argparse.Namespace) -> "Callable[..., KeyClient] | None":
+def _approving(options: argparse.Namespace) -> Callable[..., KeyClient] | None:
     """Returns the constructor of a client that waits for approvals, if the command has the option --approvals."""
     if "approvals" not in options:
         return None
@@ -236,7 +235,7 @@ def _approving(options: argparse.Namespace) -> "Callable[..., KeyClient] | None"
     return partial(ApprovingClient, approvals=options.approvals)
 
 
-def _fallback_regions(options: argparse.Namespace, own: str) -> "list[Endpoints]":
+def _fallback_regions(options: argparse.Namespace, own: str) -> list[Endpoints]:
     """Reads the regions that --fallback-region and --fallback-endpoints name, each once and without `own`."""
     named = [read_region(endpoints_file(options), name) for name in getattr(options, "fallback_region", ())]
     for path in getattr(options, "fallback_endpoints", ()):
@@ -244,7 +243,7 @@ def _fallback_regions(options: argparse.Namespace, own: str) -> "list[Endpoints]
     return list({one.region: one for one in named if one.region != own}.values())
 
 
-def run_calls(run: "Callable[[], Awaitable[T]]") -> T:
+def run_calls[T](run: Callable[[], Awaitable[T]]) -> T:
     """Runs an async function that calls a region, on asyncio. Raises CommandFailed for all expected errors."""
     _import_client()
     from keycluster.cli.common.event_loop import run_on_asyncio
@@ -268,7 +267,7 @@ def reporting_call_errors() -> Iterator[None]:
         raise CommandFailed(str(error) or type(error).__name__) from None
 
 
-def refused(refusal: "KmsError") -> CommandFailed:
+def refused(refusal: KmsError) -> CommandFailed:
     """Converts a node's error to CommandFailed, and adds a default message and a hint if there are any."""
     text = refusal.message or default_message(refusal.code)
     hint = next((hint for beginning, hint in HINTS if text.startswith(beginning)), None)

@@ -155,7 +155,7 @@ def _ssh_key(path: Path, line: str) -> Custodian | None:
         return None
     try:
         key = load_ssh_public_key(f"{kind} {fields[0]}".encode())
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return None
     if isinstance(key, Ed25519PublicKey):
         material = _ed25519_material(key.public_bytes_raw())

@@ -8,14 +8,11 @@ import signal
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 import anyio
 
-T = TypeVar("T")
 
-
-def run_on_asyncio(run: Callable[[], Awaitable[T]]) -> T:
+def run_on_asyncio[T](run: Callable[[], Awaitable[T]]) -> T:
     """Runs an async function on a new event loop. After Ctrl-C it lets `run` clean up, and raises KeyboardInterrupt."""
     is_interruptible = (
         threading.current_thread() is threading.main_thread()
@@ -27,7 +24,7 @@ def run_on_asyncio(run: Callable[[], Awaitable[T]]) -> T:
     return results[0]
 
 
-async def _until_interrupted(run: Callable[[], Awaitable[T]], *, catch_interrupts: bool) -> list[T]:
+async def _until_interrupted[T](run: Callable[[], Awaitable[T]], *, catch_interrupts: bool) -> list[T]:
     """Returns the result in a list, or an empty list after Ctrl-C.
 
     asyncio's own handler wouldn't interrupt a blocking read of standard input. And its cancellation ignores anyio's

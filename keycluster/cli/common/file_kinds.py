@@ -109,7 +109,7 @@ def _is_authority(pem: str) -> bool:
 
     try:
         subject = x509.load_pem_x509_certificate(pem.encode()).subject.rfc4514_string()
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         return False
     return _AUTHORITY_NAME.search(subject) is not None
 

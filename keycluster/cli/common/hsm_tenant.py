@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import trio
@@ -71,8 +71,6 @@ REGIONS_TEXT: Final = (
 EARLIER_ATTEMPT_TEXT: Final = (
     "an EARLIER attempt has begun the rotation: keep its shares, because those of the last attempt open no backup"
 )
-
-T = TypeVar("T")
 
 
 def unlock_tenant(folder: Path, passphrases: Sequence[str], *, disk: Disk) -> Tenant:
@@ -149,7 +147,7 @@ def note_in_journal(tenant: Path, entry: JournalEntry, environment: Environment,
         warn(f"the journal in {tenant} can't be updated, so a restore won't know of this command: {reason(error)}")
 
 
-def run_officer(act: Callable[[], Awaitable[T]]) -> T:
+def run_officer[T](act: Callable[[], Awaitable[T]]) -> T:
     """Runs a command. Raises CommandFailed for all expected errors."""
     try:
         return trio.run(act)
@@ -197,7 +195,7 @@ class OfficerSession:
         except TenantMissing as error:
             raise CommandFailed(str(error)) from None
 
-    def run(self, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]], *, settles: bool = True) -> T:
+    def run[T](self, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]], *, settles: bool = True) -> T:
         """Runs `act`, and saves the current member list. Raises CommandFailed.
 
         With `settles`, it first switches to the CA of an interrupted rotation, if its members have that.
@@ -294,6 +292,8 @@ class OfficerSession:
             note_in_journal(self._folder, entry, self._environment)
 
 
-def with_officer(options: argparse.Namespace, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]]) -> T:
+def with_officer[T](
+    options: argparse.Namespace, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]]
+) -> T:
     """Unlocks the tenant directory, runs `act`, and saves the current member list. Raises CommandFailed."""
     return OfficerSession(options).run(act)

@@ -98,7 +98,7 @@ def usage_for(spec_name: str | None, usage: str | None) -> str | None:
     raise CommandFailed(f"a key of {spec.name} {'needs' if usage is None else 'can only have'} {choices}", status=2)
 
 
-def algorithms_of(key: "KeyMetadata") -> tuple[str, ...]:
+def algorithms_of(key: KeyMetadata) -> tuple[str, ...]:
     """Returns the algorithms that the key supports."""
     return (
         key.encryption_algorithms
@@ -110,6 +110,6 @@ def algorithms_of(key: "KeyMetadata") -> tuple[str, ...]:
     )
 
 
-def expiry_of(key: "KeyMetadata") -> str:
+def expiry_of(key: KeyMetadata) -> str:
     """When the key's imported material expires, or a dash if it has none."""
     return "never" if key.expiration_model is not None and key.valid_to is None else when(key.valid_to)

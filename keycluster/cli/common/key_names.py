@@ -3,7 +3,7 @@
 import argparse
 import re
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import keycluster
 from keycluster.cli.common.connection import with_client
@@ -16,16 +16,14 @@ if TYPE_CHECKING:
 
 KEY_HELP: Final = "key id, ARN, alias or alias ARN"
 
-T = TypeVar("T")
 
-
-def with_key(options: argparse.Namespace, act: "Callable[[KeyClient, str], Awaitable[T]]") -> tuple[T, str]:
+def with_key[T](options: argparse.Namespace, act: Callable[[KeyClient, str], Awaitable[T]]) -> tuple[T, str]:
     """Runs `act` with the id or ARN of the command's key. Raises CommandFailed.
 
     Also returns the key's name for messages. For an alias it includes the key id, because aliases can be reassigned.
     """
 
-    async def run(client: "KeyClient") -> tuple[T, str]:
+    async def run(client: KeyClient) -> tuple[T, str]:
         key = await key_id_of(client, options.key)
         name = key if key == options.key else f"{options.key} ({key.rpartition(':key/')[2]})"
         return await act(client, key), name
@@ -33,7 +31,7 @@ def with_key(options: argparse.Namespace, act: "Callable[[KeyClient, str], Await
     return with_client(options, run)
 
 
-async def key_id_of(client: "KeyClient", key: str) -> str:
+async def key_id_of(client: KeyClient, key: str) -> str:
     """The ARN of the key that an alias names. Any other name is returned unchanged, without a request.
 
     The caller needs kms:DescribeKey on the key, or kms:ListAliases. Raises CommandFailed or KmsError.
@@ -48,7 +46,7 @@ async def key_id_of(client: "KeyClient", key: str) -> str:
         raise CommandFailed(denied.message, code=denied.code, hint=PERMISSIONS_TEXT) from None
 
 
-async def all_aliases(client: "KeyClient", key_id: str | None = None) -> "list[AliasListEntry]":
+async def all_aliases(client: KeyClient, key_id: str | None = None) -> list[AliasListEntry]:
     """The aliases in the caller's account, or those of one key."""
     from keycluster.client.aliases import ALIASES_PER_PAGE
 
@@ -59,12 +57,12 @@ async def all_aliases(client: "KeyClient", key_id: str | None = None) -> "list[A
 STORE_ID: Final = re.compile(r"cks-[0-9a-f]{17}")
 
 
-async def store_id_of(client: "KeyClient", store: str) -> str:
+async def store_id_of(client: KeyClient, store: str) -> str:
     """The id of a store that is given by name or id. A name needs kms:DescribeCustomKeyStores."""
     return store if STORE_ID.fullmatch(store) else (await find_store(client, store)).custom_key_store_id
 
 
-async def find_store(client: "KeyClient", store: str) -> "CustomKeyStoresListEntry":
+async def find_store(client: KeyClient, store: str) -> CustomKeyStoresListEntry:
     if STORE_ID.fullmatch(store):
         found = await client.describe_custom_key_stores(custom_key_store_id=store)
     else:

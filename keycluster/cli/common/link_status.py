@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.admin import RegionLink
 
 
-async def links_at_leader(client: "KeyClient") -> "tuple[RegionLink, ...]":
+async def links_at_leader(client: KeyClient) -> tuple[RegionLink, ...]:
     """Lists the links at the leader, which knows whether they are connected, or else at any node."""
     from keycluster import errors
 
@@ -18,11 +18,11 @@ async def links_at_leader(client: "KeyClient") -> "tuple[RegionLink, ...]":
         return status.links
     try:
         return (await client.at(status.leader).list_region_links()).links
-    except (errors.KmsError, errors.KeyClientError, ValueError):
+    except errors.KmsError, errors.KeyClientError, ValueError:
         return links
 
 
-def link_line(link: "RegionLink") -> str:
+def link_line(link: RegionLink) -> str:
     """Formats a link's state and lag."""
     parts = [link.state]
     if link.connected is not None:

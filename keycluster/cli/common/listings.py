@@ -11,12 +11,12 @@ if TYPE_CHECKING:
 ACCESS_KEYS_PER_PAGE = 1000
 
 
-async def all_access_keys(client: "KeyClient") -> "list[AccessKeyEntry]":
+async def all_access_keys(client: KeyClient) -> list[AccessKeyEntry]:
     pages = client.paginate(client.list_access_keys, limit=ACCESS_KEYS_PER_PAGE)
     return [key async for page in pages for key in page.access_keys]
 
 
-async def all_accounts(client: "KeyClient", *, creator: str | None = None) -> "list[AccountEntry]":
+async def all_accounts(client: KeyClient, *, creator: str | None = None) -> list[AccountEntry]:
     pages = client.paginate(client.list_accounts, creator=creator, limit=1_000)
     return [account async for page in pages for account in page.accounts]
 
@@ -24,15 +24,15 @@ async def all_accounts(client: "KeyClient", *, creator: str | None = None) -> "l
 SERVICES_PER_PAGE: Final = 1_000
 
 
-async def all_services(client: "KeyClient") -> "list[Service]":
+async def all_services(client: KeyClient) -> list[Service]:
     pages = client.paginate(client.list_services, limit=SERVICES_PER_PAGE)
     return [service async for page in pages for service in page.services]
 
 
-async def all_organisation_accounts(client: "KeyClient") -> "list[OrganisationAccount]":
+async def all_organisation_accounts(client: KeyClient) -> list[OrganisationAccount]:
     pages = client.paginate(client.list_organisation_accounts, limit=1_000)
     return [account async for page in pages for account in page.accounts]
 
 
-async def all_join_tokens(client: "KeyClient") -> "list[JoinTokenEntry]":
+async def all_join_tokens(client: KeyClient) -> list[JoinTokenEntry]:
     return [token async for page in client.paginate(client.list_join_tokens, limit=1_000) for token in page.tokens]

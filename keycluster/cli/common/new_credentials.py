@@ -36,7 +36,7 @@ class NewCredentials:
     expires: float | None = None
     account: str = ""
     """Empty for the caller's own account."""
-    revoke: "Callable[[KeyClient], Awaitable[object]] | None" = None
+    revoke: Callable[[KeyClient], Awaitable[object]] | None = None
     revoke_command: str = ""
     """The `keycluster` command that revokes these credentials."""
     note: str = ""
@@ -47,7 +47,7 @@ class NewCredentials:
     @classmethod
     def of_root(
         cls,
-        response: "admin.CreateAccessKeyResponse | admin.CreateAccountResponse",
+        response: admin.CreateAccessKeyResponse | admin.CreateAccountResponse,
         *,
         note: str = "",
         facts: Mapping[str, Any] | None = None,
@@ -65,7 +65,7 @@ class NewCredentials:
         )
 
     @classmethod
-    def of_user(cls, response: "iam.CreateAccessKeyResponse") -> Self:
+    def of_user(cls, response: iam.CreateAccessKeyResponse) -> Self:
         key, user = response.access_key.access_key_id, response.access_key.user_name
         return cls(
             response,

@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 DEFAULT_ACCOUNT = "123456789012"
 
 
-def hardened() -> "Hardening":
+def hardened() -> Hardening:
     """Hardens this process before it loads any secret. Raises CommandFailed."""
     from keycluster.node.system.hardening import harden  # Before the import of any module that handles secrets.
 
     return harden()
 
 
-def config_and_environment(options: argparse.Namespace) -> "tuple[NodeConfig, Environment]":
+def config_and_environment(options: argparse.Namespace) -> tuple[NodeConfig, Environment]:
     """Loads the configuration that --config names, and creates the real environment. Raises CommandFailed."""
     from keycluster.node.config import load_config
     from keycluster.node.settings.toml_file import ConfigError

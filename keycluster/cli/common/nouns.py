@@ -38,8 +38,8 @@ SUMMARIES: Final = {
 
 
 def noun(
-    root: "argparse._SubParsersAction[argparse.ArgumentParser]", name: str, **traits: Unpack[Traits]
-) -> "argparse._SubParsersAction[argparse.ArgumentParser]":
+    root: argparse._SubParsersAction[argparse.ArgumentParser], name: str, **traits: Unpack[Traits]
+) -> argparse._SubParsersAction[argparse.ArgumentParser]:
     """Returns the subcommands of a top-level word, which is added at its first use."""
     parser = root.choices.get(name) or root.add_parser(name, help=SUMMARIES[name])
     traits_of(parser).update(traits)

@@ -132,7 +132,7 @@ def _approver(argument: str) -> Approver:
         raise CommandFailed(f"--officer takes NAME=FILE, not {argument!r}", hint=hint, status=2)
     try:
         key = load_pem_public_key(read_text(read_bytes(Path(file), "an officer's public key"), lenient=True).encode())
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise CommandFailed(f"{file} is not a P-256 public key in PEM", hint="`quorum new-key` writes FILE.pub")
@@ -153,7 +153,7 @@ def _private_key(path: Path, passphrase_file: Path | None) -> ec.EllipticCurvePr
             key = load_der_private_key(open_bytes(content, seal), None)
         else:
             key = load_pem_private_key(content, passphrase or None)
-    except (SealError, ValueError, TypeError, UnsupportedAlgorithm):
+    except SealError, ValueError, TypeError, UnsupportedAlgorithm:
         cause = "the passphrase doesn't open it" if is_encrypted else "it is not a private key"
         raise CommandFailed(f"{path}: {cause}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):

@@ -41,9 +41,7 @@ def _at_fault(path: Path, error: json.JSONDecodeError) -> CommandFailed:
     return CommandFailed(f"{path}: {error}{'' if character.isascii() else f': {name_of(character)}'}")
 
 
-async def warn_of_unknown_keys(
-    client: "KeyClient | None", text: str, kind: Literal["KEY", "IDENTITY", "TRUST"]
-) -> None:
+async def warn_of_unknown_keys(client: KeyClient | None, text: str, kind: Literal["KEY", "IDENTITY", "TRUST"]) -> None:
     """Prints a warning for each condition key in a stored policy that no request has.
 
     `client` is None if the policy is stored in another region.
@@ -88,13 +86,13 @@ def _one_or_all(values: list[str]) -> Any:
     return values[0] if len(values) == 1 else values
 
 
-async def whose_account(client: "KeyClient") -> tuple[str, str]:
+async def whose_account(client: KeyClient) -> tuple[str, str]:
     """The partition and the account in the caller's ARNs."""
     arn = Arn.of((await client.sts.get_caller_identity()).arn)
     return arn.partition, arn.account
 
 
-async def whole_arn(client: "KeyClient", who: str) -> str:
+async def whole_arn(client: KeyClient, who: str) -> str:
     """Expands a name such as `user/alice` to an ARN in the caller's account.
 
     `service/objects` stands for that service's service-linked role.

@@ -80,7 +80,7 @@ def _show_nothing(_done: int) -> None:
 
 
 @contextmanager
-def _bar(title: str, total: int | None, *columns: "ProgressColumn") -> Iterator[Callable[[int, int | None], None]]:
+def _bar(title: str, total: int | None, *columns: ProgressColumn) -> Iterator[Callable[[int, int | None], None]]:
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn
 

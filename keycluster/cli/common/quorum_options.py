@@ -15,7 +15,7 @@ APPROVE_DESCRIPTION: Final = (
 
 
 def add_officer_commands(
-    group: "argparse._SubParsersAction[argparse.ArgumentParser]", *, examples: Sequence[str] = ()
+    group: argparse._SubParsersAction[argparse.ArgumentParser], *, examples: Sequence[str] = ()
 ) -> None:
     """Adds `new-key` and `approve`, which officers run on their own machines."""
     new_key = offline_command(group, "new-key", "generate an officer's key", "")
@@ -51,7 +51,7 @@ def add_quorum_options(parser: argparse.ArgumentParser) -> None:
 
 
 def offline_command(
-    group: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    group: argparse._SubParsersAction[argparse.ArgumentParser],
     name: str,
     help_text: str,
     description: str,

@@ -14,7 +14,7 @@ REASON_BYTES_MAX: Final = 200
 _LOOPBACK_FOR: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # Only compared, never bound.
 
 
-def monitoring_url(metrics: "MetricsConfig") -> str:
+def monitoring_url(metrics: MetricsConfig) -> str:
     """Returns the URL of a node's monitoring port on its own machine."""
     from keycluster.node.settings.addresses import join_address, split_address
 
@@ -58,5 +58,5 @@ def is_sealed(host: str, port: int) -> bool:
         with socket.create_connection((_LOOPBACK_FOR.get(host, host), port), SEALED_S_MAX) as connection:
             connection.sendall(b"GET /ready HTTP/1.0\r\n\r\n")
             return connection.recv(len(SEALED_RESPONSE)) == SEALED_RESPONSE
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False

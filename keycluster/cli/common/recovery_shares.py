@@ -30,7 +30,7 @@ CLEARED: Final = "\x1b[H\x1b[2J\x1b[3J"
 """The escape sequence that clears a terminal and its scrollback."""
 
 
-def add_share_options(parser: "argparse._ActionsContainer") -> None:
+def add_share_options(parser: argparse._ActionsContainer) -> None:
     """Adds --shares, --shares-to and --custodian."""
     threshold, count = DEFAULT_SHARES
     parser.add_argument(
@@ -57,7 +57,7 @@ def add_share_options(parser: "argparse._ActionsContainer") -> None:
     )
 
 
-def add_asking_options(parser: "argparse._ActionsContainer") -> None:
+def add_asking_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--shares-file",
         type=Path,
@@ -71,12 +71,12 @@ def add_asking_options(parser: "argparse._ActionsContainer") -> None:
 def new_recovery_key(
     options: argparse.Namespace,
     region: str,
-    entropy: "Entropy",
+    entropy: Entropy,
     *,
     kind: str = "region",
     before_writing: Callable[[dict[str, bytes]], None] = lambda _: None,
     after_printing: Callable[[Sequence[str]], None] = lambda _: None,
-) -> "NewRecoveryKey":
+) -> NewRecoveryKey:
     """Generates a recovery key whose shares are output as the options specify. Raises CommandFailed.
 
     `before_writing` gets the content of each file for --shares-to, by name, before the first is written.
@@ -122,7 +122,7 @@ def can_hand_out(options: argparse.Namespace, *, json: bool) -> bool:
     return options.shares_to is not None or (not json and sys.stdout is not None and sys.stdout.isatty())
 
 
-def ask_for_recovery_key(files: "list[Path]", wanted: str) -> "OpenRecoveryKey":
+def ask_for_recovery_key(files: list[Path], wanted: str) -> OpenRecoveryKey:
     """Reconstructs the recovery key from shares in files, at the terminal or on standard input.
 
     `wanted` is the id of the key that the backup needs. Raises CommandFailed.
@@ -155,7 +155,7 @@ def ask_for_recovery_key(files: "list[Path]", wanted: str) -> "OpenRecoveryKey":
     raise CommandFailed("; ".join(problems) or "no share was given")
 
 
-def _from_files(files: "list[Path]", problems: list[str]) -> Iterator[tuple[str, str]]:
+def _from_files(files: list[Path], problems: list[str]) -> Iterator[tuple[str, str]]:
     """Reads recovery shares from files, each with its file's name. Adds files without a share to `problems`."""
     from keycluster.cli.common.custodians import is_encrypted
     from keycluster.cli.common.share_input import ShareSplitter
@@ -173,7 +173,7 @@ def _from_files(files: "list[Path]", problems: list[str]) -> Iterator[tuple[str,
         yield from ((str(path), text) for text in texts)
 
 
-def _from_input(collector: "ShareCollector", *, at_terminal: bool) -> Iterator[tuple[str, str]]:
+def _from_input(collector: ShareCollector, *, at_terminal: bool) -> Iterator[tuple[str, str]]:
     """Reads recovery shares from standard input, and numbers them."""
     from keycluster.cli.common.share_input import ShareSplitter
 
@@ -194,7 +194,7 @@ def _from_input(collector: "ShareCollector", *, at_terminal: bool) -> Iterator[t
         yield f"share {number}", text
 
 
-def confirm_shares(dialogue: "Dialogue", shares: Sequence[str]) -> None:
+def confirm_shares(dialogue: Dialogue, shares: Sequence[str]) -> None:
     """On a terminal, waits until the printed shares are written down, and offers to test the copies.
 
     The shares stay on the screen until then, so that a wrong copy can be corrected.
@@ -205,7 +205,7 @@ def confirm_shares(dialogue: "Dialogue", shares: Sequence[str]) -> None:
     try:
         while dialogue.ask(question, option="", check=_check_yes) == "check":
             dialogue.tell(_check_copy(shares))
-    except (KeyboardInterrupt, CommandFailed):
+    except KeyboardInterrupt, CommandFailed:
         dialogue.tell("stopped before the recovery key was set, so these shares open nothing")
         raise
     print(CLEARED, end="", file=sys.stderr, flush=True)
@@ -251,12 +251,12 @@ def _write_shares(files: dict[str, bytes], folder: Path) -> None:
     write_new_files(folder, files)
 
 
-def _print_recipients(custodians: "list[Custodian]") -> None:
+def _print_recipients(custodians: list[Custodian]) -> None:
     for number, custodian in enumerate(custodians, start=1):
         print(printable(f"share {number} is encrypted to {custodian.path}: {custodian.recipient}"), file=sys.stderr)
 
 
-def _custodians(public_keys: list[Path], count: int) -> "list[Custodian]":
+def _custodians(public_keys: list[Path], count: int) -> list[Custodian]:
     from keycluster.cli.common.custodians import read_custodians
 
     if public_keys and len(public_keys) != count:
@@ -265,7 +265,7 @@ def _custodians(public_keys: list[Path], count: int) -> "list[Custodian]":
     return read_custodians(public_keys)
 
 
-def _share_files(texts: list[str], custodians: "list[Custodian]") -> dict[str, bytes]:
+def _share_files(texts: list[str], custodians: list[Custodian]) -> dict[str, bytes]:
     """Returns each share's file by name, encrypted if there are custodians."""
     if not custodians:
         return {f"share-{number}.txt": text.encode() for number, text in enumerate(texts, start=1)}

@@ -75,8 +75,8 @@ async def show_preview(
 
 
 async def related_keys(
-    client: "KeyClient", region: str, key_id: str | None = None, *, single_copies: bool = False
-) -> "list[RelatedKeyEntry]":
+    client: KeyClient, region: str, key_id: str | None = None, *, single_copies: bool = False
+) -> list[RelatedKeyEntry]:
     """Lists the keys that have a related key in `region`, or only the one with this id.
 
     `single_copies` adds the keys that have lost their last related key there.

@@ -70,7 +70,7 @@ def add_bucket_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def parse_source(name: str) -> "Path | Bucket":
+def parse_source(name: str) -> Path | Bucket:
     """Parses the location of a backup or an archive. Raises CommandFailed."""
     if not name.startswith(BUCKET_SCHEME):
         return Path(name)
@@ -80,7 +80,7 @@ def parse_source(name: str) -> "Path | Bucket":
         raise CommandFailed(f"not s3://BUCKET/NAME: {name[:100]!r}", status=2) from None
 
 
-def parse_place(text: str) -> "Path | Bucket":
+def parse_place(text: str) -> Path | Bucket:
     """Parses a directory or an s3:// URL."""
     from keycluster.node.settings.toml_file import ConfigError
     from keycluster.node.settings.values import parse_objects
@@ -93,7 +93,7 @@ def parse_place(text: str) -> "Path | Bucket":
 
 
 @contextmanager
-def open_sources(places: "Sequence[Path | Bucket]") -> "Iterator[list[Source]]":
+def open_sources(places: Sequence[Path | Bucket]) -> Iterator[list[Source]]:
     """Opens the trail locations. Raises CommandFailed if one has no trail, because an empty result would mislead."""
     from keycluster.node.audit_tools.reading.sources import ROOT, SourceFailed, folders_in
 
@@ -116,13 +116,13 @@ def open_sources(places: "Sequence[Path | Bucket]") -> "Iterator[list[Source]]":
 
 
 @contextmanager
-def _open_buckets(buckets: "Sequence[Bucket]") -> "Iterator[list[Source]]":
+def _open_buckets(buckets: Sequence[Bucket]) -> Iterator[list[Source]]:
     from keycluster.cluster.environment import ObjectStoreUnfit
     from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop
     from keycluster.node.audit_tools.reading.sources import ROOT
     from keycluster.node.system.environment import open_bucket
 
-    def with_trail(bucket: "Bucket") -> "Source":
+    def with_trail(bucket: Bucket) -> Source:
         for place in (bucket, bucket.below(TRAIL_PREFIX)):
             try:
                 source = BucketSource(open_bucket(place), loop)
@@ -140,13 +140,13 @@ def _open_buckets(buckets: "Sequence[Bucket]") -> "Iterator[list[Source]]":
         yield list(map(with_trail, buckets))
 
 
-def _no_trail(place: "Path | Bucket") -> CommandFailed:
+def _no_trail(place: Path | Bucket) -> CommandFailed:
     hint = "AWSLogs/ is expected in it. A node delivers its first files within a few minutes"
     return CommandFailed(f"{place} has no audit trail", hint=hint, status=MISTAKEN)
 
 
 @contextmanager
-def listing() -> "Iterator[Callable[[int], object]]":
+def listing() -> Iterator[Callable[[int], object]]:
     """Yields a progress callback for listing files, and converts an OSError to CommandFailed."""
     try:
         with file_progress("listing", None, prints=False) as show:
@@ -164,11 +164,11 @@ class ReadProgress:
         self._show = show
         self._done = 0
 
-    def reads(self, file: "TrailFile") -> None:
+    def reads(self, file: TrailFile) -> None:
         self._show(self._done)
         self._done += 1
 
-    def cannot_read(self, file: "TrailFile", why: str) -> None:
+    def cannot_read(self, file: TrailFile, why: str) -> None:
         self.unreadable[file.place] = why
 
     def report(self, output: Output) -> int:

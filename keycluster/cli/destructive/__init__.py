@@ -51,7 +51,7 @@ def _run(name: str, run: _Run, options: argparse.Namespace, output: Output) -> i
     return status
 
 
-def _impact(name: str, options: argparse.Namespace) -> "Impact":
+def _impact(name: str, options: argparse.Namespace) -> Impact:
     if name.startswith("hsm "):
         from keycluster.cli.destructive import in_hsms
 
@@ -61,7 +61,7 @@ def _impact(name: str, options: argparse.Namespace) -> "Impact":
     return in_region.impact_of(name, options, None if options.dry_run else LOOKUP_S_MAX)
 
 
-def _print_dry_run(impact: "Impact", options: argparse.Namespace, output: Output) -> None:
+def _print_dry_run(impact: Impact, options: argparse.Namespace, output: Output) -> None:
     use = impact.last_use
     value = {
         "DryRun": True,
@@ -78,7 +78,7 @@ def _print_dry_run(impact: "Impact", options: argparse.Namespace, output: Output
     output.result(value, lines=list(map(printable, lines)))
 
 
-def _notes(impact: "Impact", options: argparse.Namespace) -> Iterator[str]:
+def _notes(impact: Impact, options: argparse.Namespace) -> Iterator[str]:
     if impact.last_use is not None:
         yield f"last use of the {impact.used}: {impact.last_use}"
     yield f"undo: {impact.undo}"
@@ -88,7 +88,7 @@ def _notes(impact: "Impact", options: argparse.Namespace) -> Iterator[str]:
         yield f"previous policy: {json.dumps(json.loads(impact.previous))}"
 
 
-def _undo_command(impact: "Impact", options: argparse.Namespace) -> str:
+def _undo_command(impact: Impact, options: argparse.Namespace) -> str:
     """Adds this command's connection options, so that the undo reaches the same region."""
     from keycluster.reports.command_lines import cli
 

@@ -86,7 +86,7 @@ def _refuse(path: Path) -> None:
 def _has_access_key(endpoints: Path, settings: DevSettings) -> bool:
     try:
         found = parse_json(read_file(endpoints), _Credentials)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return found.access_key_id == settings.access_key_id
 
@@ -95,7 +95,7 @@ def _has_authorities(ca_file: Path, settings: DevSettings) -> bool:
     """Whether each certificate in the file has the subject of one of this directory's client CAs, even an old one."""
     try:
         certificates = x509.load_pem_x509_certificates(read_text(read_file(ca_file)).encode())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     own = {authority_name(AuthorityName.CLIENT, region) for region in settings.regions}
     names = {

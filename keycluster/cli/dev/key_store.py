@@ -96,7 +96,7 @@ async def _until_usable(node: RegionOperations, store: str) -> None:
     while True:
         try:
             await node.generate_random(number_of_bytes=1, custom_key_store_id=store)
-        except (errors.KmsError, errors.KeyClientError):
+        except errors.KmsError, errors.KeyClientError:
             await trio.sleep(TRY_AGAIN_S)
         else:
             return

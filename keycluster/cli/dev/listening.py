@@ -48,6 +48,6 @@ def api_hosts(given: str | None) -> ApiHosts:
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
             probe.bind((given, 0))
             address = probe.getsockname()[0]
-    except (OSError, TypeError):  # TypeError: the name can't be encoded.
+    except OSError, TypeError:  # TypeError: the name can't be encoded.
         raise CommandFailed(f"--listen: {given[:100]!r} is not an address of this machine") from None
     return ApiHosts(address, HOST if address == ALL_ADDRESSES else given)

@@ -4,7 +4,7 @@ local-kms ignores unknown fields, repeated entries and aliases without a key. So
 """
 
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -14,7 +14,7 @@ from keycluster.node.settings.toml_file import ConfigError
 ENTRIES_MAX: Final = 10_000
 """The limit for each list. YAML's references could otherwise make a small file arbitrarily expensive."""
 FIELDS_MAX: Final = 250_000
-"""The limit for all mappings together. Each level of merges (`<<`) can multiply their fields."""
+"""The limit for all mappings together. Each merge (`<<`) copies all fields of another."""
 _YAML_TAG: Final = "tag:yaml.org,2002:"
 _SECTIONS: Final = {"Symmetric": ("Aes",), "Asymmetric": ("Rsa", "Ecc")}
 
@@ -39,9 +39,6 @@ class _Key(Struct, rename="pascal"):
 class _Alias(Struct, rename="pascal"):
     alias_name: str
     target_key_id: str
-
-
-_Entry = TypeVar("_Entry", _Key, _Alias)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +123,7 @@ def _load_yaml(text: str) -> object:
         return parser.get_data()
     except yaml.YAMLError as error:  # Its message quotes the file.
         raise ConfigError(f"invalid or unsupported YAML{_position(getattr(error, 'problem_mark', None))}") from None
-    except (ValueError, OverflowError):  # PyYAML doesn't check the range of a \U escape.
+    except ValueError, OverflowError:  # PyYAML doesn't check the range of a \U escape.
         position = _position(parser.get_mark())
         raise ConfigError(f"invalid YAML{position}: an escape sequence or a number is out of range") from None
     except RecursionError:
@@ -196,7 +193,7 @@ def _entries(entries: object, place: str) -> list[tuple[str, object]]:
     return [(f"{place}[{index}]", entry) for index, entry in enumerate(entries)]
 
 
-def _convert(fields: dict[str, object], kind: type[_Entry], place: str) -> _Entry:
+def _convert[Entry: (_Key, _Alias)](fields: dict[str, object], kind: type[Entry], place: str) -> Entry:
     try:
         return msgspec.convert(fields, kind)
     except msgspec.ValidationError as error:

@@ -404,7 +404,7 @@ class Dev:
                             return
                         self._processes.check_alive(self._name(region, node.id))
                         await trio.sleep(LOOK_AGAIN_S)
-            except (errors.KmsError, errors.KeyClientError):
+            except errors.KmsError, errors.KeyClientError:
                 self._processes.check_alive(self._name(region, node.id))
                 await trio.sleep(LOOK_AGAIN_S)
                 patience = min(patience * 1.5, PATIENCE_S_MAX)
@@ -417,7 +417,7 @@ class Dev:
         try:
             async with self._client(region, others) as client:
                 members = (await client.node_status()).members
-        except (errors.KmsError, errors.KeyClientError):
+        except errors.KmsError, errors.KeyClientError:
             return False
         return all(member.node_id != node.id or member.role is None for member in members)
 

@@ -279,7 +279,7 @@ def _private_key(spec: KeySpec, pem: str | None) -> bytes:
 def _load_pem(pem: str) -> PrivateKeyTypes:
     try:
         return load_pem_private_key(pem.strip().encode(), None, unsafe_skip_rsa_key_validation=True)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise ConfigError("material must be an unencrypted private key in PEM, as from `openssl genpkey`") from None
 
 

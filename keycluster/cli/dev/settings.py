@@ -228,7 +228,7 @@ def _region_names(given: str | None, settings: DevSettings, folder: Path) -> lis
     return names
 
 
-def _add_nodes(options: argparse.Namespace, nodes: list[DevNode], region: str, ports: "_Ports") -> None:
+def _add_nodes(options: argparse.Namespace, nodes: list[DevNode], region: str, ports: _Ports) -> None:
     wanted = options.nodes if options.nodes is not None else len(nodes) or DEFAULT_NODES
     if not max(1, len(nodes)) <= wanted <= NODES_MAX:
         raise CommandFailed(f"--nodes: {max(1, len(nodes))} to {NODES_MAX}, not {wanted}")
@@ -248,7 +248,7 @@ def _add_nodes(options: argparse.Namespace, nodes: list[DevNode], region: str, p
         )
 
 
-def _add_hsms(wanted: int, settings: DevSettings, ports: "_Ports") -> None:
+def _add_hsms(wanted: int, settings: DevSettings, ports: _Ports) -> None:
     if settings.hsm is None:
         settings.hsm = DevHsmCluster(next(iter(settings.regions)), TokenKind.SOFTWARE, [])
     region, nodes = settings.hsm.region, settings.hsm.nodes

@@ -120,7 +120,7 @@ def _read_private_key(options: argparse.Namespace) -> tuple[KeyType, bytes, byte
     except TypeError:
         problem = "isn't encrypted: omit" if passphrase else "is encrypted: give its passphrase with"
         raise CommandFailed(f"{options.source} {problem} --key-passphrase-file") from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         suffix = ", or the passphrase is wrong" if passphrase else ""
         raise CommandFailed(f"{options.source} is not a private key in PEM or DER{suffix}") from None
     key_type = key_type_of(key.public_key())
@@ -374,7 +374,7 @@ def run_public_key(options: argparse.Namespace, output: Output) -> None:
 
 def run_sign(options: argparse.Namespace, output: Output) -> None:
     with open_source(options.source) as source:
-        digest = hashlib.file_digest(source, options.hash).digest()  # type: ignore[arg-type]
+        digest = hashlib.file_digest(source, options.hash).digest()  # type: ignore[call-overload]
     with (
         written(options.out, replaces=FileKind.EMPTY, force=options.force, is_public=True) as file,
         _client(options) as client,
@@ -435,7 +435,7 @@ def _store_certificate(options: argparse.Namespace, output: Output) -> int:
     try:
         chain = x509.load_pem_x509_certificates(content) if is_pem else [x509.load_der_x509_certificate(content)]
         certified = chain[0].public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         raise CommandFailed(f"{options.source} is not a certificate in PEM or DER") from None
     with _client(options) as client:
         listing = client.listing()

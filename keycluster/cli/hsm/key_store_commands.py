@@ -27,7 +27,7 @@ CAUSES: Final = {
 """Explanations of AWS's connection error codes."""
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     stores = noun(commands, "key-store")
     create = region_command(
         stores,
@@ -93,7 +93,7 @@ def _create(options: argparse.Namespace, output: Output) -> None:
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> "list[CustomKeyStoresListEntry]":
+    async def act(client: KeyClient) -> list[CustomKeyStoresListEntry]:
         pages = client.paginate(client.describe_custom_key_stores)
         return [store async for page in pages for store in page.custom_key_stores]
 
@@ -102,7 +102,7 @@ def _list(options: argparse.Namespace, output: Output) -> None:
     output.table(["STORE", "NAME", "CLUSTER", "STATE"], rows, value={"CustomKeyStores": stores})
 
 
-def _state(store: "CustomKeyStoresListEntry") -> str:
+def _state(store: CustomKeyStoresListEntry) -> str:
     code = store.connection_error_code
     return store.connection_state if code is None else f"{store.connection_state} ({code})"
 
@@ -124,7 +124,7 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
 def _connect(options: argparse.Namespace, output: Output) -> None:
     import anyio
 
-    async def act(client: "KeyClient") -> "CustomKeyStoresListEntry":
+    async def act(client: KeyClient) -> CustomKeyStoresListEntry:
         store = await find_store(client, options.store)
         store_id = store.custom_key_store_id
         if store.connection_state == "FAILED":  # AWS's API wants a disconnect before the next attempt.
@@ -143,7 +143,7 @@ def _connect(options: argparse.Namespace, output: Output) -> None:
 
 
 def _disconnect(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> object:
+    async def act(client: KeyClient) -> object:
         return await client.disconnect_custom_key_store(custom_key_store_id=await store_id_of(client, options.store))
 
     output.result(with_client(options, act), lines=[f"{options.store} is disconnected: its keys can't be used"])
@@ -154,7 +154,7 @@ def _update(options: argparse.Namespace, output: Output) -> None:
     if options.name is options.cluster is password is None:
         raise CommandFailed("nothing to change: give --name, --cluster, --password or --password-file", status=2)
 
-    async def act(client: "KeyClient") -> object:
+    async def act(client: KeyClient) -> object:
         return await client.update_custom_key_store(
             custom_key_store_id=await store_id_of(client, options.store),
             new_custom_key_store_name=options.name,
@@ -166,7 +166,7 @@ def _update(options: argparse.Namespace, output: Output) -> None:
 
 
 def _delete(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> object:
+    async def act(client: KeyClient) -> object:
         return await client.delete_custom_key_store(custom_key_store_id=await store_id_of(client, options.store))
 
     output.result(with_client(options, act), lines=[f"{options.store} is deleted"])

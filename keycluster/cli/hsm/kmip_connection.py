@@ -102,7 +102,7 @@ def _tls_context(client: Path) -> ssl.SSLContext:
     try:
         context.load_verify_locations(cadata=read_text_file(client / CA, "a CA certificate"))
         context.load_cert_chain(client / CERTIFICATE, client / KEY, password=b"")  # OpenSSL would prompt otherwise.
-    except (OSError, TypeError, ValueError):
+    except OSError, TypeError, ValueError:
         raise CommandFailed(
             f"{client} needs {CA}, {CERTIFICATE} and its unencrypted {KEY}, in PEM",
             hint="`keycluster hsm kmip-cert issue` writes them",

@@ -55,7 +55,7 @@ async def _show_remote(node: str | None, officer: Officer, known: KnownCluster, 
     return status
 
 
-def _show(checker: LogChecker, files: "Iterator[tuple[str, bytes]] | list[tuple[str, bytes]]", output: Output) -> str:
+def _show(checker: LogChecker, files: Iterator[tuple[str, bytes]] | list[tuple[str, bytes]], output: Output) -> str:
     """Prints the entries of a member's audit log. Returns why the log failed verification, or "" if it passed."""
     try:
         for file, content in files:

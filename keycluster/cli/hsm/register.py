@@ -34,7 +34,7 @@ def register(options: argparse.Namespace, output: Output) -> None:
     officer, environment = with_officer(options, learn)
     tenant, members = officer.tenant, officer.members
 
-    async def tell(client: "KeyClient") -> None:
+    async def tell(client: KeyClient) -> None:
         await tell_region(client, tenant, members, environment, renew=options.renew, roll_back=options.roll_back)
 
     with_client(options, tell)

@@ -47,7 +47,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
     coordinators = {node for each in responses.values() if isinstance(each, HsmStatus) for node in each.coordinators}
     is_interrupted = bool(coordinators) or session.tenant.proposed is not None
     partitions = find_partitions(responses)
-    rows, members = [], []
+    rows, members = [], list[Mapping[str, object]]()
     for node, response in responses.items():
         if isinstance(response, str):
             rows.append([node, "", response, "", "", "", ""])

@@ -38,7 +38,7 @@ CIPHERTEXT_BYTES_MAX = 65_536  # Allows for 6,144 bytes in Base64 and UTF-16, wi
 FRAME_BYTES_MAX = 32 * 1024 * 1024  # As in client/envelope/decryptor.py.
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     encrypt = _command(
         commands,
         "encrypt",
@@ -147,7 +147,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _command(
-    commands: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    commands: argparse._SubParsersAction[argparse.ArgumentParser],
     name: str,
     help_text: str,
     run: Callable[[argparse.Namespace, Output], None],
@@ -259,7 +259,7 @@ def _re_encrypt(options: argparse.Namespace, output: Output) -> None:
         algorithms.to_encrypt(options.algorithm),
     )
 
-    async def call(client: "KeyClient", source: str | None, destination: str | None) -> Any:
+    async def call(client: KeyClient, source: str | None, destination: str | None) -> Any:
         # The context applies to the symmetric keys. If both keys are RSA it is still sent, and the region rejects it.
         from_rsa, to_rsa = algorithms.is_rsa(source), algorithms.is_rsa(destination)
         return await client.re_encrypt(
@@ -288,7 +288,7 @@ def _hint_at_rsa(ciphertext: bytes, needed: str) -> Iterator[None]:
 
 
 def _data_key(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> Any:
+    async def act(client: KeyClient) -> Any:
         call = client.generate_data_key_without_plaintext if options.without_plaintext else client.generate_data_key
         return await call(
             key_id=options.key,
@@ -315,7 +315,7 @@ def _encrypt_file(options: argparse.Namespace, output: Output) -> None:
     context = context_of(options.context)
     suite = keycluster.Suite[options.suite.upper()]
 
-    async def work(client: "KeyClient", source: BinaryIO, sink: BinaryIO, progress: Callable[[int], None]) -> Any:
+    async def work(client: KeyClient, source: BinaryIO, sink: BinaryIO, progress: Callable[[int], None]) -> Any:
         return await client.encrypt_stream(
             source, sink, key_id=options.key, encryption_context=context, suite=suite, progress=progress
         )
@@ -335,7 +335,7 @@ def _kind_in_place(options: argparse.Namespace) -> FileKind | None:
 def _decrypt_file(options: argparse.Namespace, output: Output) -> None:
     context = context_of(options.context)
 
-    async def work(client: "KeyClient", source: BinaryIO, sink: BinaryIO, progress: Callable[[int], None]) -> Any:
+    async def work(client: KeyClient, source: BinaryIO, sink: BinaryIO, progress: Callable[[int], None]) -> Any:
         return await client.decrypt_stream(
             source,
             sink,

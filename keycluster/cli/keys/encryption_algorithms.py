@@ -5,7 +5,7 @@ caller lacks. So the symmetric algorithm is tried first, and RSA only if the reg
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import keycluster
 from keycluster.cluster.key_specs import KEY_SPECS, Family
@@ -13,8 +13,6 @@ from keycluster.cluster.key_specs import KEY_SPECS, Family
 if TYPE_CHECKING:
     from keycluster.cluster.wire.errors import KmsError
 
-A = TypeVar("A")
-T = TypeVar("T")
 
 RSA_DEFAULT: Final = "RSAES_OAEP_SHA_256"
 RSA_CIPHERTEXT_BYTES: Final = frozenset(spec.size // 8 for spec in KEY_SPECS.values() if spec.family is Family.RSA)
@@ -34,7 +32,7 @@ def is_rsa(algorithm: str | None) -> bool:
     return algorithm is not None and algorithm.startswith("RSAES_")
 
 
-async def first_fitting(choices: Iterable[A], call: Callable[[A], Awaitable[T]]) -> T:
+async def first_fitting[A, T](choices: Iterable[A], call: Callable[[A], Awaitable[T]]) -> T:
     """Returns the response for the first choice that fits the key. Other errors are raised immediately."""
     misfits: list[KmsError] = []
     for choice in choices:

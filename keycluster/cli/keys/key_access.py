@@ -78,7 +78,7 @@ def show_preview(options: argparse.Namespace, output: Output, text: str) -> None
     from keycluster.reports.access_reports import direction, policy_preview, policy_risks
     from keycluster.reports.recent_calls import COMMAND_SECONDS, recent_calls
 
-    async def act(client: "KeyClient", key: str) -> "tuple[PolicyPreview, RecentCalls]":
+    async def act(client: KeyClient, key: str) -> tuple[PolicyPreview, RecentCalls]:
         preview = await policy_preview(client, key, text, progress=_progress("changes"))
         if preview.error is not None:
             raise CommandFailed(_problem(options, preview.error), code="MalformedPolicyDocumentException")
@@ -100,7 +100,7 @@ def show_preview(options: argparse.Namespace, output: Output, text: str) -> None
     output.result({"Preview": preview, "Risks": risks, "RecentCalls": calls}, lines=list(map(printable, lines)))
 
 
-def malformed(options: argparse.Namespace, text: str, error: "KmsError") -> CommandFailed:
+def malformed(options: argparse.Namespace, text: str, error: KmsError) -> CommandFailed:
     """Converts PutKeyPolicy's error, with a hint at its position in the file."""
     from keycluster.cluster.authorisation.policy_problems import located
 
@@ -110,7 +110,7 @@ def malformed(options: argparse.Namespace, text: str, error: "KmsError") -> Comm
     return failure
 
 
-def _problem(options: argparse.Namespace, problem: "access.PolicyProblem") -> str:
+def _problem(options: argparse.Namespace, problem: access.PolicyProblem) -> str:
     return f"{options.policy}:{problem.line}:{problem.column}: {problem.message}"
 
 
@@ -122,7 +122,7 @@ def _progress(noun: str) -> Callable[[int], None]:
     return show
 
 
-def _paths(heading: str, paths: Sequence["AccessPath"], everything: Sequence[str] = ()) -> list[str]:
+def _paths(heading: str, paths: Sequence[AccessPath], everything: Sequence[str] = ()) -> list[str]:
     lines, principal = ["", heading] if paths else [], ""
     for path in sorted(paths, key=lambda path: path.principal):
         if path.principal != principal:
@@ -149,7 +149,7 @@ def _actions(label: str, actions: Sequence[str], everything: Sequence[str]) -> l
     return textwrap.wrap(names, WIDTH, initial_indent=f"  {label:<13}", subsequent_indent=_INDENT)
 
 
-def _entry(label: str, entry: "access.ActionAccess", everything: Sequence[str] = ()) -> list[str]:
+def _entry(label: str, entry: access.ActionAccess, everything: Sequence[str] = ()) -> list[str]:
     lines = _actions(label, entry.actions, everything)
     if entry.previous is None:
         return lines + [_INDENT + line for line in _reasons(entry.decision)]
@@ -159,7 +159,7 @@ def _entry(label: str, entry: "access.ActionAccess", everything: Sequence[str] =
     return lines
 
 
-def _reasons(decision: "access.AccessDecision") -> Iterator[str]:
+def _reasons(decision: access.AccessDecision) -> Iterator[str]:
     source = _source(decision.statement, decision.grant_id)
     yield f"by {source}" if source else f"because {decision.reason}"
     for condition in decision.conditions:
@@ -170,7 +170,7 @@ def _reasons(decision: "access.AccessDecision") -> Iterator[str]:
         yield "other statements or grants may have further conditions"
 
 
-def _source(statement: "access.Statement | None", grant_id: str | None) -> str:
+def _source(statement: access.Statement | None, grant_id: str | None) -> str:
     if statement is None:
         return f"grant {grant_id}" if grant_id else ""
     name = "" if statement.policy_type in ("key policy", "trust policy", "guardrail") else f" {statement.policy_name}"
@@ -179,7 +179,7 @@ def _source(statement: "access.Statement | None", grant_id: str | None) -> str:
     return f"{statement.policy_type}{name}{group}, statement {statement.number}{sid}"
 
 
-def _calls(calls: "RecentCalls") -> Iterator[str]:
+def _calls(calls: RecentCalls) -> Iterator[str]:
     if calls.unavailable is not None:
         yield f"recent calls were not checked: {calls.unavailable}"
         return

@@ -28,7 +28,7 @@ class _Part:
     label: str
     json_key: str
     action: str
-    fetch: "Callable[[KeyClient, str], Awaitable[Any]]"
+    fetch: Callable[[KeyClient, str], Awaitable[Any]]
     lines: Callable[[Any], Sequence[str]]
 
 
@@ -36,7 +36,7 @@ def describe(options: argparse.Namespace, output: Output) -> None:
     found: dict[str, Any] = {}
     errors: dict[str, str] = {}
 
-    async def act(client: "KeyClient") -> "wire.KeyMetadata":
+    async def act(client: KeyClient) -> wire.KeyMetadata:
         key = (await client.describe_key(key_id=options.key)).key_metadata
         for part in () if options.brief else _PARTS:
             try:
@@ -59,7 +59,7 @@ def describe(options: argparse.Namespace, output: Output) -> None:
     output.table(["", ""], rows, value={"KeyMetadata": key, **found, **({"Errors": errors} if errors else {})})
 
 
-def _metadata_rows(key: "wire.KeyMetadata") -> Iterator[list[str]]:
+def _metadata_rows(key: wire.KeyMetadata) -> Iterator[list[str]]:
     yield ["id", key.key_id]
     yield ["ARN", key.arn or "-"]
     yield ["state", key.key_state or "-"]
@@ -82,15 +82,15 @@ def _metadata_rows(key: "wire.KeyMetadata") -> Iterator[list[str]]:
         yield ["deleted at", f"{key.pending_deletion_window_in_days} days after its last replica"]
 
 
-async def _aliases(client: "KeyClient", arn: str) -> list[str]:
+async def _aliases(client: KeyClient, arn: str) -> list[str]:
     return [alias.alias_name for alias in await all_aliases(client, arn)]
 
 
-async def _tags(client: "KeyClient", arn: str) -> "tuple[Tag, ...]":
+async def _tags(client: KeyClient, arn: str) -> tuple[Tag, ...]:
     return (await client.list_resource_tags(key_id=arn)).tags  # One page holds the maximum of 50 tags.
 
 
-def _rotation_lines(status: "wire.GetKeyRotationStatusResponse") -> list[str]:
+def _rotation_lines(status: wire.GetKeyRotationStatusResponse) -> list[str]:
     started = status.on_demand_rotation_start_date
     waiting = [] if started is None else [f"waiting for replicas since {when(started)}"]
     if not status.key_rotation_enabled:
@@ -98,7 +98,7 @@ def _rotation_lines(status: "wire.GetKeyRotationStatusResponse") -> list[str]:
     return [f"every {status.rotation_period_in_days} days, next at {when(status.next_rotation_date)}", *waiting]
 
 
-def _grant_lines(page: "wire.ListGrantsResponse") -> list[str]:
+def _grant_lines(page: wire.ListGrantsResponse) -> list[str]:
     lines = [f"{grant.grantee_principal}: {', '.join(grant.operations)}" for grant in page.grants[:GRANT_LINES_MAX]]
     if len(page.grants) > GRANT_LINES_MAX:
         count = f"{'over ' if page.truncated else ''}{len(page.grants) - GRANT_LINES_MAX}"
@@ -106,7 +106,7 @@ def _grant_lines(page: "wire.ListGrantsResponse") -> list[str]:
     return lines
 
 
-def _last_use_lines(usage: "wire.GetKeyLastUsageResponse") -> list[str]:
+def _last_use_lines(usage: wire.GetKeyLastUsageResponse) -> list[str]:
     last = usage.key_last_usage
     if last is None or last.timestamp is None:
         return [f"none since {when(usage.tracking_start_date or usage.key_creation_date)}"]

@@ -38,7 +38,7 @@ MESSAGE: Final = b"keycluster key check-failover"
 _INVERSES: Final = {"Encrypt": "Decrypt", "GenerateDataKey": "Decrypt", "Sign": "Verify", "GenerateMac": "VerifyMac"}
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     summary = "check that an application can use a multi-Region key in all its regions"
     parser = region_command(commands, "check-failover", summary, _run, description=DESCRIPTION)
     parser.add_argument("key", metavar="KEY", help=f"the key as the application names it: {KEY_HELP}")
@@ -100,7 +100,7 @@ class _ReadinessCheck:
         self.problems: list[tuple[str, str, str]] = []
         """Each problem's region, kind and message."""
 
-    async def run(self, clients: "Mapping[str, KeyClient]") -> None:
+    async def run(self, clients: Mapping[str, KeyClient]) -> None:
         async with AsyncExitStack() as stack:
             for region, client in clients.items():
                 try:
@@ -190,7 +190,7 @@ class _ReadinessCheck:
                 key_id=key, ciphertext_blob=content, encryption_context=self._context, encryption_algorithm=algorithm
             )
 
-    def _note_error(self, region: str, operation: str, error: "KeyclusterError", *, key: str = "") -> None:
+    def _note_error(self, region: str, operation: str, error: KeyclusterError, *, key: str = "") -> None:
         errors = keycluster.errors
         if not isinstance(error, errors.KmsError) or error.retryable:
             self._clients.pop(region, None)  # Each further call would cost a timeout.
@@ -222,7 +222,7 @@ def _operations_of(algorithm: str) -> tuple[str, ...]:
     return ("GenerateMac",) if algorithm.startswith("HMAC_") else ("Sign",)
 
 
-def _described(error: "KeyclusterError") -> str:
+def _described(error: KeyclusterError) -> str:
     if isinstance(error, keycluster.errors.KmsError):
         return f"{error.code}: {error.message or default_message(error.code)}"
     return str(error)

@@ -24,7 +24,7 @@ WRAPPING_KEY_SPECS: Final = ("RSA_2048", "RSA_3072", "RSA_4096")
 NEVER: Final = "never"
 
 
-def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(key_commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = region_command(
         key_commands,
         "import",
@@ -103,7 +103,7 @@ def _import(options: argparse.Namespace, output: Output) -> None:
     content = read_bytes(options.file, "key material", bytes_max=FILE_BYTES_MAX)
     valid_to = None if options.expires in (None, NEVER) else options.expires.timestamp()
 
-    async def act(client: "KeyClient") -> "tuple[ImportKeyMaterialResponse, KeyMetadata]":
+    async def act(client: KeyClient) -> tuple[ImportKeyMaterialResponse, KeyMetadata]:
         key = (await client.describe_key(key_id=options.key)).key_metadata
         if key.origin != EXTERNAL:
             hint = "`keycluster key create --origin external` creates a key for imported material"

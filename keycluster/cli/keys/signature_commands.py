@@ -50,7 +50,7 @@ class _Signing(NamedTuple):
     """The ARN of the only key that the message is valid for, if it was hashed with that public key (ML-DSA)."""
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     by_key = f"the key's only algorithm, or {RSA_DEFAULT} for RSA"
     sign = region_command(
         noun(commands, "data"),
@@ -260,7 +260,7 @@ def _verdict(code: str, text: str, *, hint: str | None = None) -> Iterator[None]
 
 def _read_saved(
     options: argparse.Namespace, path: Path, usage: str, *, member: str, algorithm_member: str
-) -> "SavedSignature":
+) -> SavedSignature:
     """Reads a signature or a MAC. Malformed content counts as invalid (status 1), a read failure as an error."""
     from keycluster.cli.common.files import open_source
     from keycluster.cli.keys.signature_inputs import read_saved

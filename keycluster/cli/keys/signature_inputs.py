@@ -81,7 +81,7 @@ def read_saved(content: bytes, *, member: str, algorithm_member: str) -> SavedSi
     try:
         text = read_text(content).strip()
         answer = json.loads(text) if text.startswith("{") else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return SavedSignature(content)
     if answer is None:
         return SavedSignature(_decoded(text.strip('"')) or content)  # The AWS CLI's --query leaves the quotes.

@@ -21,7 +21,7 @@ SET_DESCRIPTION: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     address = noun(commands, "region").add_parser("address", help="manage the region's public address")
     verbs = address.add_subparsers(title="commands", metavar="COMMAND", required=True)
     set_parser = region_command(verbs, "set", "set the public address", _set, description=SET_DESCRIPTION, custody=True)
@@ -40,7 +40,7 @@ def _set(options: argparse.Namespace, output: Output) -> None:
     if pem is not None and "PRIVATE KEY" in pem:
         raise CommandFailed(f"{options.ca_file} has a private key: give a file with only the CA's certificates")
 
-    async def act(client: "KeyClient") -> "ListNodesResponse":
+    async def act(client: KeyClient) -> ListNodesResponse:
         await client.set_public_address(
             url=options.url, ca_certificates=pem, uses_system_cas=options.system_cas or None
         )
@@ -50,7 +50,7 @@ def _set(options: argparse.Namespace, output: Output) -> None:
 
 
 def _unset(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> "ListNodesResponse":
+    async def act(client: KeyClient) -> ListNodesResponse:
         await client.delete_public_address()
         return await client.list_nodes()
 
@@ -61,7 +61,7 @@ def _show(options: argparse.Namespace, output: Output) -> None:
     _report(output, with_client(options, lambda client: client.list_nodes()), [])
 
 
-def _report_change(options: argparse.Namespace, output: Output, response: "ListNodesResponse") -> None:
+def _report_change(options: argparse.Namespace, output: Output, response: ListNodesResponse) -> None:
     try:
         note = f"{update_endpoints_file(options, response, keeps_own=True)} is updated"
     except (OSError, CommandFailed) as error:
@@ -69,7 +69,7 @@ def _report_change(options: argparse.Namespace, output: Output, response: "ListN
     _report(output, response, [f"{note}; for the console's file, run `keycluster endpoints update` and restart it"])
 
 
-def _report(output: Output, response: "ListNodesResponse", notes: list[str]) -> None:
+def _report(output: Output, response: ListNodesResponse, notes: list[str]) -> None:
     address = response.public_address
     if address is None:
         output.result({"Url": None}, lines=["the region has no public address", *map(printable, notes)])

@@ -100,7 +100,7 @@ def _variables_in(file: Path) -> Mapping[str, str] | None:
 
 def _read(
     table: dict[str, Any], tables: Mapping[str, type[Struct]], check: Callable[[dict[str, Any]], Config]
-) -> "tuple[Config | None, list[Finding]]":
+) -> tuple[Config | None, list[Finding]]:
     """Returns the configuration, or None if it has errors, and all errors. A node would stop at the first."""
     unknown = list(unknown_names(table, tables))
     for inner, name, _ in unknown:

@@ -17,7 +17,7 @@ CHECK_DESCRIPTION: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     group = noun(commands, "config", needs_linux=True)
     check = group.add_parser(
         "check",

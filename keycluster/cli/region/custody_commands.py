@@ -31,7 +31,7 @@ RECOVER: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     region = noun(commands, "region")
     help_text = "list recent changes to the custody of the region's keys"
     region_command(region, "custody", help_text, _later("custody", "list_changes"), description=CUSTODY)

@@ -75,7 +75,7 @@ def _read_ca_file(path: str, authority: bytes) -> CaFile | None:
     current = x509.load_der_x509_certificate(authority)
     try:
         known = x509.load_pem_x509_certificates(read_text(read_file(path), lenient=True).encode())
-    except (OSError, ValueError):  # OpenSSL has accepted the file, and knows more formats.
+    except OSError, ValueError:  # OpenSSL has accepted the file, and knows more formats.
         return None
     ends = [one.not_valid_after_utc.timestamp() for one in known if one.subject == current.subject]
     has_current_key = any(one.subject == current.subject and one.public_key() == current.public_key() for one in known)

@@ -27,7 +27,7 @@ EXPORT_DESCRIPTION: Final = (
 _PROVIDER_FIELDS: Final = ("role_arn", "web_identity_token_file", "credential_source")
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     group = noun(commands, "endpoints")
     region_command(
         group, "update", "write the region's current nodes to the endpoints file", _update, description=DESCRIPTION
@@ -83,7 +83,7 @@ def _is_export(path: Path) -> bool:
 
     try:
         return path.is_file() and parse_json(read_file(path), dict).keys() - _PROVIDER_FIELDS == {"regions", "ca_file"}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

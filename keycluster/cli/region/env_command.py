@@ -41,7 +41,7 @@ _PROFILE_SETTINGS: Final = {
 }
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser("env", help=SUMMARIES["env"], description=DESCRIPTION, examples=["--dir demo"])
     parser.add_argument("--json", action="store_true", help="print the variables as JSON")
     parser.add_argument(

@@ -15,7 +15,7 @@ DESCRIPTION: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = noun(commands, "node").add_parser(
         "ready", help="check whether a node is ready to serve", description=DESCRIPTION
     )

@@ -28,7 +28,7 @@ RENEW: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     domain_key = (
         noun(commands, "region")
         .add_parser("domain-key", help="manage the domain key, which encrypts all other keys")
@@ -47,7 +47,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _rotate(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> "Rotation":
+    async def act(client: KeyClient) -> Rotation:
         await client.rotate_domain_key()
         return await until_rotated(client, options, output)
 
@@ -56,7 +56,7 @@ def _rotate(options: argparse.Namespace, output: Output) -> None:
 
 
 def _renew(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> "Rotation":
+    async def act(client: KeyClient) -> Rotation:
         if options.new_keys:
             await warn_of_dropped_cross_certificate(client, output)
         await client.renew_authorities(new_keys=options.new_keys or None)

@@ -17,7 +17,7 @@ ALL: Final = 100
 ASK_AGAIN_S: Final = 0.25
 
 
-async def warn_of_dropped_cross_certificate(client: "KeyClient", output: Output) -> None:
+async def warn_of_dropped_cross_certificate(client: KeyClient, output: Output) -> None:
     """Call it before replacing the CAs' keys."""
     if output.json:  # Standard error then holds only the error object.
         return
@@ -29,13 +29,13 @@ async def warn_of_dropped_cross_certificate(client: "KeyClient", output: Output)
         )
 
 
-async def until_rotated(client: "KeyClient", options: argparse.Namespace, output: Output) -> "Rotation":
+async def until_rotated(client: KeyClient, options: argparse.Namespace, output: Output) -> Rotation:
     """Waits until all rotations and resealing are done. Raises CommandFailed if progress stalls for the timeout."""
     with percent_progress("rotating", output) as show:
         return await _follow(client, options.timeout, show)
 
 
-async def _follow(client: "KeyClient", patience_s: float, show: Callable[[int], None]) -> "Rotation":
+async def _follow(client: KeyClient, patience_s: float, show: Callable[[int], None]) -> Rotation:
     import anyio
 
     before, deadline = None, 0.0
@@ -54,11 +54,11 @@ async def _follow(client: "KeyClient", patience_s: float, show: Callable[[int], 
         await anyio.sleep(ASK_AGAIN_S)
 
 
-def rotated_line(rotation: "Rotation") -> str:
+def rotated_line(rotation: Rotation) -> str:
     return f"all keys and secrets are under domain key {rotation.domain_keys[-1].generation}"
 
 
-def renewed_lines(rotation: "Rotation") -> list[str]:
+def renewed_lines(rotation: Rotation) -> list[str]:
     (client,) = (authority for authority in rotation.authorities if authority.name == "client")
     return [
         f"the CAs are renewed until {when(client.expires)}",

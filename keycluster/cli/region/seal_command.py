@@ -37,7 +37,7 @@ TEST_DESCRIPTION: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     group = noun(commands, "seal", needs_linux=True)
     parsers = {}
     for name, help_text, description, run in (
@@ -88,7 +88,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
 
 
-def _load(path: Path) -> "tuple[HasSeal, Environment]":
+def _load(path: Path) -> tuple[HasSeal, Environment]:
     """Loads the configuration of an existing node or HSM node. Raises CommandFailed or OSError."""
     from keycluster.node.config import config_of
     from keycluster.node.hsm.config import hsm_config_of
@@ -129,13 +129,13 @@ def _list(options: argparse.Namespace, output: Output) -> None:
     output.table(("NAME", "KIND", "STATE", "SOURCE"), rows, value={"Node": config.node, "Seals": seals})
 
 
-def _state(seal: "SealConfig", slot: "Slot | None") -> str:
+def _state(seal: SealConfig, slot: Slot | None) -> str:
     if slot is None:
         return "not enrolled"
     return "enrolled" if slot.is_current(seal) else "edited"
 
 
-def _source(seal: "SealConfig") -> str:
+def _source(seal: SealConfig) -> str:
     from keycluster.node.settings.seals import SealKind, key_region
 
     if seal.kind is SealKind.KMS:
@@ -185,7 +185,7 @@ def _test(options: argparse.Namespace, output: Output) -> int:
     return int(any(result["Result"] == "failed" for result in results))
 
 
-def _failures_in_node(config: "HasSeal") -> dict[str, str | None]:
+def _failures_in_node(config: HasSeal) -> dict[str, str | None]:
     """Has a running node test its seals inside its sandbox. Returns the reason for each that fails there."""
     from keycluster.node.seals import control
     from keycluster.node.seals.monitor import SealState
@@ -201,7 +201,7 @@ def _failures_in_node(config: "HasSeal") -> dict[str, str | None]:
     return {seal.name: seal.reason for seal in seals if seal.state == SealState.FAILED}
 
 
-def _check_names(names: list[str], config: "HasSeal") -> None:
+def _check_names(names: list[str], config: HasSeal) -> None:
     known = [seal.name for seal in config.seal.each]
     for name in names:
         if name not in known:
@@ -270,8 +270,8 @@ def _change(options: argparse.Namespace, output: Output) -> None:
 def _report_change(
     options: argparse.Namespace,
     output: Output,
-    config: "HasSeal",
-    wanted: "SealConfig",
+    config: HasSeal,
+    wanted: SealConfig,
     *,
     is_changed: bool,
     retained: list[str],
@@ -300,7 +300,7 @@ def _report_change(
     output.result(result | {"Seals": names + retained}, lines=lines)
 
 
-def _replacement(options: argparse.Namespace, present: "SealConfig") -> "SealConfig":
+def _replacement(options: argparse.Namespace, present: SealConfig) -> SealConfig:
     """Returns the seal that --key-file or --passphrase describes."""
     from keycluster.node.settings.seals import SealConfig, SealKind
 
@@ -315,7 +315,7 @@ def _replacement(options: argparse.Namespace, present: "SealConfig") -> "SealCon
     return SealConfig(SealKind.PASSPHRASE, options.pipe.absolute())
 
 
-def _edited(options: argparse.Namespace, config: "HasSeal", environment: "Environment") -> "SealConfig":
+def _edited(options: argparse.Namespace, config: HasSeal, environment: Environment) -> SealConfig:
     """Returns the configured seals after --remove and --add. Raises CommandFailed or OSError."""
     from keycluster.node.daemon.users import as_editor
     from keycluster.node.hsm.config import HsmConfig, refuse_own_token
@@ -355,7 +355,7 @@ def _edited(options: argparse.Namespace, config: "HasSeal", environment: "Enviro
 class _Passphrases:
     """Reads the passphrases of `seal change`. Its methods raise `SealError`."""
 
-    def __init__(self, present: "SealConfig", *, is_lost: bool) -> None:
+    def __init__(self, present: SealConfig, *, is_lost: bool) -> None:
         self._is_lost = is_lost
         self._is_old_unread = any(seal.kind == "passphrase" for seal in present.each)
 

@@ -13,7 +13,7 @@ DESCRIPTION: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = noun(commands, "config").add_parser(
         "template", help="print a systemd unit or an example configuration", description=DESCRIPTION
     )

@@ -14,7 +14,7 @@ MEASURED_SECONDS: Final = 2.0
 ROUND_SECONDS_MAX: Final = 240.0  # A pre-signed request is valid for five minutes.
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     help_text = "benchmark this machine, or with --rate measure a region's latency"
     description = (
         "By default, starts its own nodes and compares them and the client with minimal baseline servers. With "

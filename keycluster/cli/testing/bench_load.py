@@ -104,7 +104,7 @@ def load_region(options: argparse.Namespace, output: Output) -> int:
     return status
 
 
-def _checked(options: argparse.Namespace) -> "SteadyOptions":
+def _checked(options: argparse.Namespace) -> SteadyOptions:
     from keycluster.simulations.benchmarks.steady_rate import SteadyOptions
 
     rate = FIRST_RATE if options.rate is None else options.rate
@@ -120,12 +120,12 @@ def _checked(options: argparse.Namespace) -> "SteadyOptions":
     return SteadyOptions(rate, seconds, options.operation, options.key, options.mix)
 
 
-def _tell_step(step: "SteadyResult") -> None:
+def _tell_step(step: SteadyResult) -> None:
     outcome = f"{step.failed.total():,} failed" if step.failed else f"p99 {step.percentiles()['p99']:,g} ms"
     print(f"… {step.rate:,.0f} requests a second: {outcome}", file=sys.stderr, flush=True)
 
 
-def _as_json(step: "SteadyResult", load: "SteadyOptions") -> dict[str, Any]:
+def _as_json(step: SteadyResult, load: SteadyOptions) -> dict[str, Any]:
     return {
         **({"mix": load.mix} if load.mix else {"operation": load.operation}),
         "rate": step.rate,
@@ -137,7 +137,7 @@ def _as_json(step: "SteadyResult", load: "SteadyOptions") -> dict[str, Any]:
     }
 
 
-def _print_steady(step: "SteadyResult", load: "SteadyOptions", output: Output) -> int:
+def _print_steady(step: SteadyResult, load: SteadyOptions, output: Output) -> int:
     percentiles = step.percentiles()
     output.table(
         ["ANSWERED", "FAILED", *(f"{name}, ms" for name in percentiles)],
@@ -147,7 +147,7 @@ def _print_steady(step: "SteadyResult", load: "SteadyOptions", output: Output) -
     return 1 if step.failed else 0
 
 
-def _print_ramp(steps: Sequence["SteadyResult"], load: "SteadyOptions", ramp: "Ramp", output: Output) -> int:
+def _print_ramp(steps: Sequence[SteadyResult], load: SteadyOptions, ramp: Ramp, output: Output) -> int:
     from keycluster.simulations.benchmarks.report import step_cells
     from keycluster.simulations.benchmarks.steady_rate import SHARES
 
@@ -168,7 +168,7 @@ def _print_ramp(steps: Sequence["SteadyResult"], load: "SteadyOptions", ramp: "R
     return 1 if best is None else 0
 
 
-def _notes(steps: Sequence["SteadyResult"]) -> list[str]:
+def _notes(steps: Sequence[SteadyResult]) -> list[str]:
     failed = sum((step.failed for step in steps), Counter[str]())
     notes = [f"failed: {count:,} times {error}" for error, count in failed.most_common()]
     if busy := [step.rate for step in steps if step.generator_share > BUSY_SHARE]:
@@ -181,14 +181,14 @@ def _notes(steps: Sequence["SteadyResult"]) -> list[str]:
     return notes
 
 
-def _headline(steps: Sequence["SteadyResult"], ramp: "Ramp | None") -> dict[str, str]:
+def _headline(steps: Sequence[SteadyResult], ramp: Ramp | None) -> dict[str, str]:
     if ramp is None:
         return {"Rate": f"{steps[0].rate:,.0f} a second"}
     best = ramp.best(steps)
     return {f"Highest rate with p99 ≤ {ramp.limit_ms:g} ms": f"{best.rate:,.0f} a second" if best else "none"}
 
 
-def _description(load: "SteadyOptions", region: str, nodes: int) -> dict[str, str]:
+def _description(load: SteadyOptions, region: str, nodes: int) -> dict[str, str]:
     mix = load.mix or {}
     shares = ", ".join(f"{weight / sum(mix.values()):.0%} {name}" for name, weight in mix.items())
     return {

@@ -42,7 +42,7 @@ DESCRIPTION = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     help_text = "search for bugs by killing, pausing and partitioning real processes"
     parser = noun(commands, "test").add_parser("torture", help=help_text, description=DESCRIPTION, needs_linux=True)
     parser.add_argument(
@@ -116,7 +116,7 @@ def _torture(options: argparse.Namespace, output: Output) -> int:
     return INTERRUPTED if is_interrupted else 0
 
 
-def _kinds(text: str | None, supported: "tuple[FaultKind, ...]") -> "tuple[FaultKind, ...] | None":
+def _kinds(text: str | None, supported: tuple[FaultKind, ...]) -> tuple[FaultKind, ...] | None:
     """The kinds of faults that --faults names. None means all."""
     if text in (None, "none"):
         return None if text is None else ()
@@ -131,7 +131,7 @@ def _kinds(text: str | None, supported: "tuple[FaultKind, ...]") -> "tuple[Fault
     return tuple(sorted({known[name] for name in names}))
 
 
-def _bar(seconds: float) -> "Bar":
+def _bar(seconds: float) -> Bar:
     """A progress bar if stderr is a terminal. Otherwise `_Progress` prints each new phase."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
@@ -143,7 +143,7 @@ def _bar(seconds: float) -> "Bar":
 
 
 class _Progress:
-    def __init__(self, bar: "Bar", seconds: float) -> None:
+    def __init__(self, bar: Bar, seconds: float) -> None:
         self._bar = bar
         self._seconds = seconds
         self._told = ""  # The phase last printed without a bar.
@@ -157,7 +157,7 @@ class _Progress:
         self._bar.update(task, completed=min(elapsed_s, self._seconds), description=text)
 
 
-def _leave(folder: Path, torture: "Torture") -> None:
+def _leave(folder: Path, torture: Torture) -> None:
     """Writes the run's files and removes those of an earlier run."""
     from keycluster.cli.common.file_kinds import FileKind
     from keycluster.cli.common.files import write_file
@@ -172,7 +172,7 @@ def _leave(folder: Path, torture: "Torture") -> None:
         draw.write(folder / "torture", report, torture.trace.records())
 
 
-def _tell(folder: Path, torture: "Torture", output: Output, *, is_interrupted: bool) -> None:
+def _tell(folder: Path, torture: Torture, output: Output, *, is_interrupted: bool) -> None:
     report = torture.report
     if output.json:
         result = {**report.to_json(), "interrupted": is_interrupted, "looked_for_on_record": torture.on_record}

@@ -227,6 +227,6 @@ async def _check_unused(page: Page, alias: str) -> None:
     """Rejects an alias in use before the key exists, because a key can't be deleted for seven days."""
     try:
         await page.client.describe_key(key_id=alias)
-    except (errors.NotFoundException, errors.AccessDeniedException):
+    except errors.NotFoundException, errors.AccessDeniedException:
         return
     raise BadInput(f"{alias} already names another key.")

@@ -13,11 +13,9 @@ from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
 from importlib import import_module
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from keycluster.host.dialling.clock import monotonic
-
-T = TypeVar("T")
 
 JOIN_POLL_SECONDS: Final = 0.002
 HUB_SECONDS_MAX: Final = 1.0
@@ -30,7 +28,7 @@ def is_patched(module: str) -> bool:
     return monkey is not None and bool(monkey.is_module_patched(module))
 
 
-class Inbox(Protocol[T]):
+class Inbox[T](Protocol):
     """A queue into which any thread may put, and from which only its creator gets. `get` raises `queue.Empty`."""
 
     def put(self, item: T, /) -> None: ...
@@ -42,7 +40,7 @@ def new_inbox() -> Inbox[Any]:
     return _GreenletInbox() if is_patched("threading") or is_patched("queue") else queue.SimpleQueue()
 
 
-class _GreenletInbox(Generic[T]):
+class _GreenletInbox[T]:
     """An `Inbox` that lets other greenlets run during `get`. gevent's own queues work only within one thread."""
 
     def __init__(self) -> None:

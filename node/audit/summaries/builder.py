@@ -6,7 +6,7 @@ Packing, readers and `audit verify` all build from the records' JSON, so they ca
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from datetime import datetime
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Raw, Struct
@@ -30,8 +30,6 @@ from keycluster.node.audit.summaries.content import (
     records_line,
 )
 from keycluster.node.audit.summaries.positions import Positions
-
-T = TypeVar("T")
 
 FILE_MEMORY_MAX: Final = 24 << 20
 DAY_MEMORY_MAX: Final = 96 << 20
@@ -137,7 +135,7 @@ class _Counts:
         self.minutes = defaultdict[int, dict[int, int]](dict)
         self.table_bytes = 0
 
-    def index(self, table: dict[T, int], entry: T) -> int:
+    def index[T](self, table: dict[T, int], entry: T) -> int:
         found = table.get(entry)
         if found is None:
             found = table[entry] = len(table)

@@ -15,15 +15,13 @@ from gzip import GzipFile
 from hashlib import sha256
 from io import BytesIO
 from itertools import accumulate
-from typing import Annotated, Final, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta, Raw, Struct
 
 from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.summaries.positions import ChainRange
-
-T = TypeVar("T")
 
 OBJECT_BYTES_MAX: Final = 128 << 20
 LINE_BYTES_MAX: Final = 64 << 20
@@ -114,7 +112,7 @@ class Target(Struct, rename="camel", frozen=True, omit_defaults=True, gc=False):
     alias_name: str | None = None
 
 
-class _Columns(Struct, Generic[T], rename="camel", frozen=True):
+class _Columns[T](Struct, rename="camel", frozen=True):
     """The counted calls, with one row for each kind, caller and target. It is stored by column, which decodes fastest.
 
     The columns `kind`, `caller`, `target` and `place` hold indexes into the four tables.
@@ -274,7 +272,7 @@ def _first_line(content: bytes) -> tuple[bytes, bytes]:
     return line, member.unused_data
 
 
-def _decoded(text: bytes, kind: type[T]) -> T:
+def _decoded[T](text: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(text, type=kind)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:

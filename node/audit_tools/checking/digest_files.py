@@ -96,7 +96,7 @@ def decode_digest(content: bytes) -> DigestFile:
     """Decodes an uncompressed digest. Raises `FileDamaged`."""
     try:
         return _DIGEST.decode(content)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise FileDamaged("isn't a digest") from None
 
 
@@ -127,7 +127,7 @@ def is_signed(digest: DigestFile, content: bytes, signature: str, key: RSAPublic
 def is_signature(signature: bytes, signed: bytes, key: RSAPublicKey) -> bool:
     try:
         key.verify(signature, signed, PKCS1v15(), SHA256())
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

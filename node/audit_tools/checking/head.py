@@ -42,5 +42,5 @@ def decode_head(content: bytes) -> TrailHead:
     """Parses the output of `keycluster audit head`. Raises `HeadMalformed`."""
     try:
         return _DECODER.decode(content)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise HeadMalformed("this isn't what `keycluster audit head` prints") from None

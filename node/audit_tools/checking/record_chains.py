@@ -80,7 +80,7 @@ def pieces_in(name: str, content: bytes | Iterable[bytes]) -> tuple[list[ChainSe
                 pieces[-1] = before._replace(last=at.number, link=link)
             else:
                 pieces.append(ChainSegment(at.incarnation, at.number, at.number, at.previous, link, at.node, name))
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise FileDamaged("has something else than records") from None
     return pieces, count
 

@@ -96,7 +96,7 @@ def _verified(note: Note, keys: Mapping[str, RSAPublicKey]) -> Removal | None:
         removal = msgspec.json.decode(note.line, type=Removal)
         signature = b64decode(removal.signature, validate=True)
         _time(removal.time, TIME_FORMAT)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return None
     key = keys.get(removal.key)
     return removal if key is not None and is_signature(signature, string_to_sign(removal), key) else None

@@ -124,7 +124,7 @@ def _agrees(stored: StoredSummary, header: Header, sections: Mapping[Section, by
         try:
             if _fingerprint(stored.decode({section: found})) != _fingerprint(stored.decode({section: content})):
                 return False
-        except (DamagedSummary, DamagedFile):
+        except DamagedSummary, DamagedFile:
             # No node writes such a section, but a search may use it: one for a key decodes only that key's rows.
             return False
     return True

@@ -272,7 +272,7 @@ class _Check:
             try:
                 content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
                 yield from pieces_in(name, FileParts(partial(unpack_blocks, content), damaged=FileDamaged))[0]
-            except (FileDamaged, FileTooLarge):
+            except FileDamaged, FileTooLarge:
                 continue
             except OSError as error:  # Files of 1970 may be of any age.
                 if error.strerror != ARCHIVED:

@@ -2,15 +2,15 @@
 
 import math
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import date
-from itertools import islice, takewhile
+from itertools import batched, islice, takewhile
 from typing import Final
 
 from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from keycluster.node.audit_tools.reading.days import Day
 from keycluster.node.audit_tools.reading.excerpts import FILES_PER_BATCH, UnreadableFiles
-from keycluster.node.audit_tools.reading.files import DATED, DamagedFile, TrailFile, batched
+from keycluster.node.audit_tools.reading.files import DATED, DamagedFile, TrailFile
 from keycluster.node.audit_tools.reading.links import Links
 from keycluster.node.audit_tools.reading.query import matching_records
 from keycluster.node.audit_tools.reading.requests import moment_of
@@ -109,8 +109,8 @@ class LinkIndex:
         known = set(self._read.setdefault(day, array("q")))
         return [file for file in reversed(files) if hash(file.name) not in known and file.account == account]
 
-    def _read_new(self, reader: SummaryReader, new: list[TrailFile], read: "array[int]") -> Iterator[int]:
-        def without_summary(some: list[TrailFile], summaries: Iterator[Summary]) -> list[TrailFile]:
+    def _read_new(self, reader: SummaryReader, new: list[TrailFile], read: array[int]) -> Iterator[int]:
+        def without_summary(some: Sequence[TrailFile], summaries: Iterator[Summary]) -> list[TrailFile]:
             covered = {name for summary in summaries if self._add_summary(summary) for name in summary.names}
             read.extend(map(hash, covered))
             return [file for file in some if file.name not in covered]

@@ -7,7 +7,7 @@ If its callers don't all fit, the step is *split*: a node that hasn't kept the s
 from collections.abc import Callable, Iterator
 from functools import partial
 from hashlib import sha256
-from itertools import chain, groupby
+from itertools import batched, chain, groupby
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -21,7 +21,7 @@ from keycluster.node.audit_tools.lookup.streams import Remainder
 from keycluster.node.audit_tools.reading.account_files import before_day_of
 from keycluster.node.audit_tools.reading.callers import CallerPage
 from keycluster.node.audit_tools.reading.days import Day, with_summaries_ahead
-from keycluster.node.audit_tools.reading.files import FILE_SPAN, TrailFile, batched
+from keycluster.node.audit_tools.reading.files import FILE_SPAN, TrailFile
 from keycluster.node.audit_tools.reading.summaries import Summary
 from keycluster.node.audit_tools.reading.totals import Histogram, Totals
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from decimal import Decimal
-from itertools import groupby
+from itertools import batched, groupby
 from operator import attrgetter
 from typing import Final
 
@@ -14,7 +14,6 @@ import apsw
 from keycluster.cluster.wire import trail
 from keycluster.node.audit.gaps import undelivered
 from keycluster.node.audit.lookup_messages import KEYS_PER_PART, USAGE_MONTHS, Completeness
-from keycluster.node.audit_tools.reading.files import batched
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.prices import Bill, Prices, families_by_operation, make_bill
 from keycluster.node.audit_tools.reading.scratch import SortedTable

@@ -34,7 +34,7 @@ class AccountFiles:
         return file.name.rpartition(self._start)[2]
 
     @property
-    def trails(self) -> list["AccountFiles"]:
+    def trails(self) -> list[AccountFiles]:
         """Those that a search reads."""
         return [self]
 

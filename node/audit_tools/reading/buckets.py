@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from errno import EIO, ENOENT
 from functools import partial
 from itertools import takewhile
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from anyio.from_thread import BlockingPortal, start_blocking_portal
@@ -27,8 +27,6 @@ from keycluster.cluster.environment import (
     StoredObject,
 )
 from keycluster.node.audit_tools.reading.sources import FileTooLarge, SourceFailed, Span, metadata_beside
-
-T = TypeVar("T")
 
 AHEAD: Final = 8
 """Number of requests in flight."""
@@ -120,13 +118,13 @@ class BucketSource:
     def place(self, name: str) -> str:
         return f"{self._bucket}/{name}"
 
-    def _begin(self, name: str, bytes_max: int) -> "Future[StoredObject | None]":
+    def _begin(self, name: str, bytes_max: int) -> Future[StoredObject | None]:
         return self._start(partial(self._bucket.read, name, bytes_max=bytes_max))
 
-    def _start(self, request: Callable[[], Awaitable[T]]) -> "Future[T]":
+    def _start[T](self, request: Callable[[], Awaitable[T]]) -> Future[T]:
         return self._loop.start_task_soon(self._patiently, request)
 
-    async def _patiently(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _patiently[T](self, request: Callable[[], Awaitable[T]]) -> T:
         until = trio.current_time() + self._patience_s
         backoff = Backoff(first_s=RETRY_FIRST_S, longest_s=RETRY_LONGEST_S)
         while True:
@@ -141,7 +139,7 @@ class BucketSource:
         while len(self._begun) < AHEAD and (name := next(self._expected, None)) is not None:
             self._begun[name] = self._begin(name, self._ahead_bytes)
 
-    def _take(self, name: str) -> "Future[StoredObject | None] | None":
+    def _take(self, name: str) -> Future[StoredObject | None] | None:
         """Returns the file's prefetch, if there is one, and cancels the earlier prefetches."""
         found = self._begun.get(name)
         if found is not None:
@@ -151,7 +149,7 @@ class BucketSource:
             self._read_ahead()
         return found
 
-    def _content(self, name: str, request: "Future[StoredObject | None]", bytes_max: int) -> bytes:
+    def _content(self, name: str, request: Future[StoredObject | None], bytes_max: int) -> bytes:
         try:
             found = self._answer(request, name)
         except OSError as error:
@@ -167,7 +165,7 @@ class BucketSource:
         self._last = name, found.metadata
         return found.content
 
-    def _each(self, requests: Iterable[Callable[[], Awaitable[T]]]) -> Iterator[T]:
+    def _each[T](self, requests: Iterable[Callable[[], Awaitable[T]]]) -> Iterator[T]:
         """Runs up to `AHEAD` requests concurrently, and yields their results in order."""
         waiting = deque[Future[T]]()
         try:
@@ -181,7 +179,7 @@ class BucketSource:
             for unwanted in waiting:
                 unwanted.cancel()
 
-    def _answer(self, request: "Future[T]", name: str = "") -> T:
+    def _answer[T](self, request: Future[T], name: str = "") -> T:
         """Waits for a request, which has its own timeout. Raises OSError."""
         # Raising the future's exception would create a reference cycle, which keeps the callers' files in memory.
         failure = request.exception()

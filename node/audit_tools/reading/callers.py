@@ -34,7 +34,7 @@ class CallerGroup:
     def _position(self) -> tuple[int, str, int]:
         return self.last, self.latest.chain.incarnation, self.latest.chain.number
 
-    def merge(self, other: "CallerGroup") -> None:
+    def merge(self, other: CallerGroup) -> None:
         self.events += other.events
         self.errors += other.errors
         self.first = min(self.first, other.first)

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time
 from functools import cached_property
-from itertools import chain, groupby
+from itertools import batched, chain, groupby
 from operator import attrgetter
 
-from keycluster.node.audit_tools.reading.files import Period, TrailFile, batched, newest_in
+from keycluster.node.audit_tools.reading.files import Period, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.sources import Source
 from keycluster.node.audit_tools.reading.summaries import DAYS_AHEAD, StoredSummary, Summary, SummaryReader
 
@@ -55,7 +55,7 @@ class Day:
         ends = map(newest_in, sorted((file.name for file in self.finished.header.files), reverse=True))
         return next((end for end in ends if end and TrailFile(self.source, "", end).may_have(period)), None)
 
-    def only(self, belongs: Callable[[TrailFile], bool]) -> "Day":
+    def only(self, belongs: Callable[[TrailFile], bool]) -> Day:
         """Filters the listed files. A summary names only files that belong in its directory."""
         return self if self.finished else Day(self.date, self.source, [list(filter(belongs, self.files))])
 

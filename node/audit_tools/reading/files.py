@@ -13,13 +13,10 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from io import BytesIO
-from itertools import islice
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from keycluster.node.audit_tools.reading.parts import FileParts
 from keycluster.node.audit_tools.reading.sources import RECORDS, Source, spans_of
-
-T = TypeVar("T")
 
 FILE_BYTES_MAX: Final = 1 << 30
 """Maximum size of a file, compressed or not. A 16 MiB spool segment renders to about five times that size."""
@@ -114,14 +111,14 @@ class Reporter(Protocol):
         ...
 
 
-def read_each(
+def read_each[T](
     files: Sequence[TrailFile], decode: Callable[[TrailFile, bytes], T], reporter: Reporter
 ) -> Iterator[tuple[TrailFile, T]]:
     """Yields each readable file with the result of calling `decode` on its JSON."""
     return read_parts(files, decode, reporter, whole_bytes_max=FILE_BYTES_MAX)
 
 
-def read_parts(
+def read_parts[T](
     files: Sequence[TrailFile], decode: Callable[[TrailFile, bytes], T], reporter: Reporter, *, whole_bytes_max: int = 0
 ) -> Iterator[tuple[TrailFile, T]]:
     """Like `read_each`, but yields a large file once for each of its parts."""
@@ -211,10 +208,3 @@ def inflate(source: BytesIO) -> Iterator[bytes]:
             raise EOFError
         yield member.decompress(packed, BLOCK_BYTES_MAX)
     source.seek(source.tell() - len(member.unused_data))
-
-
-def batched(values: Iterable[T], size: int) -> Iterator[list[T]]:
-    """Yields consecutive lists of up to `size` values, like Python 3.12's `itertools.batched`."""
-    left = iter(values)
-    while batch := list(islice(left, size)):
-        yield batch

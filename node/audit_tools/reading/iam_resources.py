@@ -43,7 +43,7 @@ class IamResource(NamedTuple):
     arn: str = ""
     unique_id: str = ""
 
-    def includes(self, other: "IamResource") -> bool:
+    def includes(self, other: IamResource) -> bool:
         """Whether `other` matches this filter. IAM's names are case-insensitive."""
         is_same_name = (self.type, self.name.lower()) == (other.type, other.name.lower())
         return is_same_name and self.account in ("", other.account)

@@ -55,7 +55,7 @@ class Month:
     begin: datetime
 
     @classmethod
-    def parse(cls, text: str) -> "Month":
+    def parse(cls, text: str) -> Month:
         """Parses a month such as `2026-12`. Raises ValueError."""
         begin = datetime.strptime(text, "%Y-%m").replace(tzinfo=UTC)
         if not YEAR_MIN <= begin.year <= YEAR_MAX:

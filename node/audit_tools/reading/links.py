@@ -97,7 +97,7 @@ class ExtendedQuery:
     was_always_valid: bool = False
     """Whether the caller is an access key that is known never to have been deactivated, or to have expired."""
 
-    def copy(self) -> "ExtendedQuery":
+    def copy(self) -> ExtendedQuery:
         return replace(self, notes=[*self.notes], omissions=[*self.omissions], doubts=[*self.doubts])
 
     def check_reach(self, *, accounts: Collection[str], regions: Collection[str]) -> None:

@@ -119,6 +119,6 @@ def _is_part(content: bytes) -> bool:
     """Whether the cut was between records, and not inside one."""
     try:
         _PART.decode(content)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+    except msgspec.MsgspecError, RecursionError, UnicodeDecodeError:
         return False
     return True

@@ -128,7 +128,7 @@ class QueryFilter:
 
     @staticmethod
     @lru_cache(maxsize=8)
-    def of(question: Query) -> "QueryFilter":
+    def of(question: Query) -> QueryFilter:
         return QueryFilter(question)
 
     def _exact_words(self) -> Iterator[tuple[bytes, ...]]:

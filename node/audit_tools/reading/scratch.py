@@ -7,14 +7,12 @@ They are tables of a temporary SQLite database. SQLite creates its file only whe
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from hashlib import blake2b
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import apsw
 import msgspec
 
 from keycluster.node.audit_tools.reading.events import SeenEvents
-
-T = TypeVar("T")
 
 CACHE_KIB: Final = 8 << 10
 FILE_BYTES_MAX: Final = 2 << 30
@@ -55,7 +53,7 @@ class ScratchSeenEvents(SeenEvents):
         return self._scratch.changes() > 0
 
 
-class SortedTable(Generic[T]):
+class SortedTable[T]:
     """Values in the order of a two-part sort key, and then in the order in which they were added."""
 
     def __init__(self, scratch: apsw.Connection, name: str, kind: type[T]) -> None:

@@ -7,7 +7,7 @@ node's page is a slice of the same stream (`lookup/pages.py`).
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
-from itertools import groupby
+from itertools import batched, groupby
 from operator import attrgetter
 from typing import Final
 
@@ -15,7 +15,7 @@ from keycluster.node.audit_tools.reading.counted import CountedCalls
 from keycluster.node.audit_tools.reading.days import Day
 from keycluster.node.audit_tools.reading.events import Event
 from keycluster.node.audit_tools.reading.excerpts import FILES_PER_BATCH, ExcerptFinder, Excerpts
-from keycluster.node.audit_tools.reading.files import DamagedFile, Reporter, TrailFile, batched
+from keycluster.node.audit_tools.reading.files import DamagedFile, Reporter, TrailFile
 from keycluster.node.audit_tools.reading.query import Query, matching_records
 from keycluster.node.audit_tools.reading.shared_calls import SharedCalls
 from keycluster.node.audit_tools.reading.sources import FileTooLarge

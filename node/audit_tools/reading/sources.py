@@ -175,7 +175,7 @@ def metadata_beside(source: Source, name: str) -> Mapping[str, str]:
     """Reads a file's metadata from its sidecar file. Empty if that is missing or invalid."""
     try:
         return _METADATA.decode(source.read(f"{name}{METADATA_SUFFIX}", METADATA_BYTES_MAX))
-    except (FileNotFoundError, FileTooLarge, msgspec.DecodeError, UnicodeDecodeError):
+    except FileNotFoundError, FileTooLarge, msgspec.DecodeError, UnicodeDecodeError:
         return NO_METADATA
 
 

@@ -12,8 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from functools import cached_property
-from itertools import groupby
-from typing import Final, NamedTuple, TypeVar
+from itertools import batched, groupby
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import astuple
@@ -58,12 +58,9 @@ from keycluster.node.audit_tools.reading.files import (
     Period,
     Reporter,
     TrailFile,
-    batched,
     newest_in,
 )
 from keycluster.node.audit_tools.reading.sources import Source, SourceFailed, Span
-
-T = TypeVar("T")
 
 SCAN_MEMORY_MAX: Final = 2 << 20
 """A scan yields a summary whenever its builder takes this much, because the smallest helper has little to spare."""
@@ -104,7 +101,7 @@ class Summary:
         header: Header,
         sections: Mapping[Section, bytes],
         rows: RowPrefilter | None = None,
-    ) -> "Summary":
+    ) -> Summary:
         """Raises `DamagedSummary`."""
         reads = decode_reads(sections[Section.READS], rows) if Section.READS in sections else Reads()
         minutes = decode_minutes(sections[Section.MINUTES]) if Section.MINUTES in sections else []
@@ -128,7 +125,7 @@ class Summary:
             raise DamagedSummary("it names something other than a log file")
         return TrailFile(self.source, self.folder + name, newest)
 
-    def records(
+    def records[T](
         self, decode: Callable[[TrailFile, bytes], T], reporter: Reporter, sections: Collection[Section] = KEPT
     ) -> Iterator[tuple[TrailFile, T]]:
         """Like `files.read_parts`, for the kept records. They may be duplicates, or outside the reader's period."""

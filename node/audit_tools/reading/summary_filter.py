@@ -70,7 +70,7 @@ class SummaryFilter:
 
     @staticmethod
     @lru_cache(maxsize=8)
-    def of(query: Query) -> "SummaryFilter":
+    def of(query: Query) -> SummaryFilter:
         return SummaryFilter(query)
 
     def rows(self, summary: Summary) -> Iterator[CountedRow]:

@@ -4,6 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
+from itertools import batched
 from typing import Final
 
 from keycluster.cluster.schema.operations import CUSTODY_EVENTS
@@ -14,7 +15,7 @@ from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_grou
 from keycluster.node.audit_tools.reading.days import Day, with_summaries_ahead
 from keycluster.node.audit_tools.reading.events import Event, Identity, SeenEvents
 from keycluster.node.audit_tools.reading.excerpts import FILES_PER_BATCH
-from keycluster.node.audit_tools.reading.files import DATED, TrailFile, batched
+from keycluster.node.audit_tools.reading.files import DATED, TrailFile
 from keycluster.node.audit_tools.reading.query import Query, QueryFilter
 from keycluster.node.audit_tools.reading.search import FILE_WORK, TrailSearch
 from keycluster.node.audit_tools.reading.summaries import Summary, SummaryReader, by_folder

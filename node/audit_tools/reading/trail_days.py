@@ -8,13 +8,13 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import date
-from itertools import chain, groupby
+from itertools import batched, chain, groupby
 from operator import attrgetter, itemgetter
 from typing import Final
 
 from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from keycluster.node.audit_tools.reading.days import Day, Listing
-from keycluster.node.audit_tools.reading.files import ALWAYS, FILE_SPAN, Period, TrailFile, batched, newest_in
+from keycluster.node.audit_tools.reading.files import ALWAYS, FILE_SPAN, Period, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.finished_days import FinishedDays, finished_summaries
 from keycluster.node.audit_tools.reading.sources import RECORDS, Source, Span, spans_of
 

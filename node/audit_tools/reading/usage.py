@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
+from itertools import batched
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -27,7 +28,6 @@ from keycluster.node.audit_tools.reading.files import (
     Period,
     Reporter,
     TrailFile,
-    batched,
     read_parts,
 )
 from keycluster.node.audit_tools.reading.inventories import Inventory, ListedKey, Position

@@ -383,7 +383,7 @@ def _allowed(document: object) -> list[str] | None:
     """
     try:
         policy = json.loads(document) if isinstance(document, str) else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     statements = _listed(policy.get("Statement")) if isinstance(policy, dict) else []
     elements = [one.get("Principal", "*") for one in statements if _text(one, "Effect") == "Allow"]

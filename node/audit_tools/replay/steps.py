@@ -13,7 +13,7 @@ DELETION_DAYS_DEFAULT: Final = 30
 class Incomplete(Exception):
     """An audit record lacks a field that is needed to repeat its write after a restore."""
 
-    def __init__(self, missing: str, steps: "Iterable[Step]" = ()) -> None:
+    def __init__(self, missing: str, steps: Iterable[Step] = ()) -> None:
         """`steps` are those that can be repeated nevertheless."""
         super().__init__(missing)
         self.steps = tuple(steps)

@@ -71,7 +71,7 @@ class Moment(NamedTuple):
     is_era_ahead: bool = False
     """Whether the write's clock period (era) claims to have begun after the present restore."""
 
-    def may_precede(self, earlier: "Moment") -> bool:
+    def may_precede(self, earlier: Moment) -> bool:
         """Whether this audited write may really have happened before the write `earlier`, despite sorting after it.
 
         That is possible if a region kept running after a copy of it was restored from a backup. All of the copy's
@@ -79,7 +79,7 @@ class Moment(NamedTuple):
         """
         return self.timeline != earlier.timeline and (self.time <= earlier.time or self.is_era_ahead)
 
-    def is_after(self, other: "Moment") -> bool:
+    def is_after(self, other: Moment) -> bool:
         if self.era != other.era:
             return self.era > other.era
         mine, theirs = self.time, other.time

@@ -79,7 +79,7 @@ def canonical_public_key(key_type: KeyType, public_key: bytes) -> bytes:
         return b""
     try:
         loaded = load_der_public_key(public_key)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise HsmRefusal(HsmCode.INVALID, "the public key is not a SubjectPublicKeyInfo in DER") from None
     if key_type_of(loaded) is not key_type:
         raise HsmRefusal(HsmCode.INVALID, f"the public key is not of type {key_type}")
@@ -97,7 +97,7 @@ def _check_public_key(der: bytes) -> None:
     try:
         is_known = names_algorithm(KeyType.RSA_2048, der) or names_algorithm(KeyType.P256, der)
         key = load_der_public_key(der) if is_known else None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         key = None
     if key_type_of(key) is None and not (isinstance(key, rsa.RSAPublicKey) and key.key_size in PUBLIC_MODULUS_BITS):
         text = "a public key must be a SubjectPublicKeyInfo in DER: RSA of 2048 to 16384 bits, or on a supported curve"
@@ -107,7 +107,7 @@ def _check_public_key(der: bytes) -> None:
 def _check_certificate(certificate: bytes) -> None:
     try:
         x509.load_der_x509_certificate(certificate)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise HsmRefusal(HsmCode.INVALID, "this is not an X.509 certificate in DER") from None
 
 

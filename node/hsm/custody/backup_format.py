@@ -216,7 +216,7 @@ def open_backup(backup: BackupFile, key: OpenRecoveryKey, *, entropy: Entropy) -
         secrets = replace(secrets, tenant=replace(secrets.tenant, rotations=chain.records))
     except RecordRefused as error:
         raise BackupInvalid(f"the backup is forged: {error}") from None
-    except (WrapError, InvalidTag, ValueError, msgspec.MsgspecError):
+    except WrapError, InvalidTag, ValueError, msgspec.MsgspecError:
         raise BackupInvalid("the backup was modified: its content doesn't decrypt") from None
     return OpenBackup(backup, secrets, masking_keys, records)
 

@@ -93,7 +93,7 @@ def open_recovery_key(
             loaded = load_der_private_key(rsa_key, None, unsafe_skip_rsa_key_validation=True)  # The tag vouches for it.
             assert isinstance(loaded, rsa.RSAPrivateKey)
             return RecoveredSecrets(loaded, Tenant(cluster_id, Authority(AuthorityName.PEER, ca, ca_key)))
-    except (WrapError, msgspec.MsgspecError):
+    except WrapError, msgspec.MsgspecError:
         pass
     raise RecordRefused("its recovery key wasn't created with these shares")
 

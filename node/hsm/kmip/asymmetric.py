@@ -225,7 +225,7 @@ def _verify(key: PublicKey, scheme: Scheme, digest: bytes, signature: bytes) -> 
             key.verify(signature, digest, ec.ECDSA(prehashed))
         else:
             key.verify(signature, digest, _signature_padding(scheme, scheme.salt_bytes), prehashed)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return Validity.INVALID
     return Validity.VALID
 

@@ -101,7 +101,7 @@ async def decrypt(call: Call, fields: Fields) -> Payload:
     key = await _aes_key(call, kept)
     try:
         plain = _decrypted(key, parameters, iv=_checked(iv or b"", parameters.mode), data=data, aad=aad or b"", tag=tag)
-    except (InvalidTag, ValueError):  # The same message for every cause, to avoid an oracle.
+    except InvalidTag, ValueError:  # The same message for every cause, to avoid an oracle.
         raise KmipRefusal(ResultReason.CRYPTOGRAPHIC_FAILURE, "the data can't be decrypted") from None
     return call.identifier(), octets(Tag.DATA, plain)
 

@@ -6,14 +6,9 @@ An unknown field could change a request's meaning: a `Get` that asks for a wrapp
 
 from collections import defaultdict
 from enum import IntEnum
-from typing import TypeVar
 
 from keycluster.node.hsm.kmip.spec import ResultReason, Tag
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, Value
-
-T = TypeVar("T")
-E = TypeVar("E", bound=IntEnum)
-V = TypeVar("V", int, str, bytes)
 
 
 class KmipRefusal(Exception):
@@ -39,7 +34,7 @@ def named(tag: int) -> str:
         return f"field {tag:06X}"
 
 
-def needed(value: T | None, tag: Tag) -> T:
+def needed[T](value: T | None, tag: Tag) -> T:
     if value is None:
         raise KmipRefusal(ResultReason.INVALID_MESSAGE, f"{named(tag)} is missing")
     return value
@@ -82,7 +77,7 @@ class Fields:
         """Returns a boolean field's value, or False if it is absent."""
         return bool(self._value(tag, Kind.BOOLEAN, int))
 
-    def enumeration(self, tag: Tag, values: type[E]) -> E | None:
+    def enumeration[E: IntEnum](self, tag: Tag, values: type[E]) -> E | None:
         value = self._value(tag, Kind.ENUMERATION, int)
         if value is None:
             return None
@@ -101,12 +96,12 @@ class Fields:
         for tag in self._fields:
             raise KmipRefusal(ResultReason.INVALID_FIELD, f"{self._name} can't have {named(tag)} here")
 
-    def _value(self, tag: Tag, kind: Kind, values: type[V]) -> V | None:
+    def _value[V: (int, str, bytes)](self, tag: Tag, kind: Kind, values: type[V]) -> V | None:
         item = self.one(tag)
         return None if item is None else value_of(item, kind, values)
 
 
-def value_of(item: Item, kind: Kind, values: type[V]) -> V:
+def value_of[V: (int, str, bytes)](item: Item, kind: Kind, values: type[V]) -> V:
     value: Value = item.value
     if item.kind is not kind or not isinstance(value, values):
         raise KmipRefusal(

@@ -1,7 +1,6 @@
 """The KMIP server's access to its HSM node: the token, the audit log and the node's readiness."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from keycluster.cluster.environment import Clock, Helpers
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmRefusal, MakeKey
@@ -14,8 +13,6 @@ from keycluster.node.hsm.state.log import HsmLog, NotLogged
 from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm_protocol.facts import KMIP_KEY
-
-T = TypeVar("T")
 
 
 class KmipHost:
@@ -56,7 +53,7 @@ class KmipHost:
         except TokenError as error:
             raise refusal_of(error) from None
 
-    async def compute(self, work: Callable[[], T]) -> T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         """Runs an RSA or EC operation off the event loop."""
         return await self._helpers.compute(work)
 

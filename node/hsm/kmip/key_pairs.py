@@ -178,7 +178,7 @@ async def _store(call: Call, private_key: ManagedObject, attributes: Attributes)
             attributes = with_link(attributes, LinkType.PRIVATE_KEY, private_key.uid)
             public_key = await _sealed(call, uid, ObjectType.PUBLIC_KEY, item, attributes)
         await keeper.create([private_key, public_key])
-    except (HsmRefusal, KmipRefusal, trio.Cancelled):
+    except HsmRefusal, KmipRefusal, trio.Cancelled:
         if keeper.find(owner, private_key.uid) is None:  # Otherwise another member may already serve the key.
             with trio.move_on_after(ROLLBACK_S_MAX, shield=True), suppress(HsmRefusal, KmipRefusal):
                 await keeper.token_keys.delete(owner, private_key.token_key)

@@ -120,7 +120,7 @@ class ManagedObject(Struct, frozen=True, array_like=True):
         # clock than Activate's would refuse to revoke it, and permit Destroy.
         return State.ACTIVE if self.passed(Name.ACTIVATION_DATE, max(now_s, self.changed_s)) else State.PRE_ACTIVE
 
-    def changed(self, attributes: tuple[Attribute, ...], now_s: int) -> "ManagedObject":
+    def changed(self, attributes: tuple[Attribute, ...], now_s: int) -> ManagedObject:
         """Returns a copy of the KMIP object with new attributes, and with `now_s` as its Last Change Date.
 
         If the object has been activated, the Last Change Date is never set earlier than the Activation Date, even if

@@ -49,7 +49,7 @@ def converted_public_key(item: Item, wanted: int) -> Item | None:
     """Returns a Public Key structure in PKCS #1 or X.509 format, or None if that isn't possible."""
     try:
         return _item(load_public_key(item), wanted) if wanted in _FORMATS else None
-    except (KmipRefusal, ValueError):
+    except KmipRefusal, ValueError:
         return None
 
 

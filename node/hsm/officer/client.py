@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 from msgspec.structs import asdict
@@ -66,15 +66,13 @@ REMOVAL_LEAP: Final = 1 << 20
 """Amount by which a removal raises the version of a member's record. It is large so that the removal also supersedes
 address changes that the officer hasn't seen."""
 
-T = TypeVar("T")
-
 
 class OfficerFailed(Exception):
     """An administrative operation on an HSM cluster failed. The message is one line for the officer."""
 
 
 @dataclass(frozen=True, slots=True)
-class Responses(Generic[T]):
+class Responses[T]:
     """The results of sending the same request to every node of an HSM cluster."""
 
     received: dict[NodeId, T]
@@ -217,7 +215,7 @@ class Officer:
         results = await self.ask_each(lambda link: relay(link, records), targets)
         return {node for node, has_all in results.received.items() if has_all}
 
-    async def ask_each(
+    async def ask_each[T](
         self, ask: Callable[[HsmLink], Awaitable[T]], members: Sequence[HsmMember] | None = None
     ) -> Responses[T]:
         """Calls `ask` concurrently with a connection to each of `members` (by default all), and collects the results.
@@ -240,7 +238,7 @@ class Officer:
                 nursery.start_soon(ask_one, member)
         return Responses(dict(sorted(responses.items())), dict(sorted(missing.items())))
 
-    async def ask_living(self, ask: Callable[[HsmLink], Awaitable[T]]) -> Responses[T]:
+    async def ask_living[T](self, ask: Callable[[HsmLink], Awaitable[T]]) -> Responses[T]:
         """Refreshes the list of HSM nodes, and calls `ask` with a connection to each node that responds.
 
         Raises `OfficerFailed` if no node responds.

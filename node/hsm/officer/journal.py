@@ -165,7 +165,7 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
             entries += [msgspec.json.decode(line, type=JournalEntry)] if line.strip() else []
             quorums_in(entries[-1:])
             device_keys_in(entries[-1:])
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             raise ValueError(f"line {number} of {path} is malformed: correct or delete it") from None
     return entries
 

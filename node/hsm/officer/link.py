@@ -9,10 +9,10 @@ import trio
 from keycluster.cluster.crypto.approvals import ApprovalFailed, quorums_of, shortfall
 from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.wire.approvals import Approval, ApprovalRequest, Challenge
-from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, check_link_version
+from keycluster.cluster.wire.hsm import Done, HsmCode, HsmMessage, HsmRefusal, HsmRequest, check_link_version
 from keycluster.cluster.wire.hsm_custody import Challenges, RequestChallenge, SubmitApprovals
 from keycluster.cluster.wire.hsm_officer import HsmStatus, ReadStatus
-from keycluster.node.hsm_protocol.link_client import HsmLink, LinkLost, M
+from keycluster.node.hsm_protocol.link_client import HsmLink, LinkLost
 
 
 async def no_approvals(request: ApprovalRequest) -> Sequence[Approval]:
@@ -42,7 +42,9 @@ class OfficerLink(HsmLink):
         self.collects_approvals = True
         """Whether to collect the officers' approvals for a request that needs them, instead of raising `HsmRefusal`."""
 
-    async def ask(self, request: HsmRequest, response_type: type[M], *, deadline: float | None = None) -> M:
+    async def ask[M: HsmMessage](
+        self, request: HsmRequest, response_type: type[M], *, deadline: float | None = None
+    ) -> M:
         """Sends a request and returns its response, collecting M-of-N approvals if the HSM node demands them.
 
         The wait for approvals doesn't count against the deadline. Raises `HsmRefusal`, `LinkLost` or `ApprovalFailed`.
@@ -62,7 +64,9 @@ class OfficerLink(HsmLink):
         later = None if deadline is None else deadline + trio.current_time() - started
         return await self._ask_and_note(request, response_type, later)
 
-    async def _ask_and_note(self, request: HsmRequest, response_type: type[M], deadline: float | None) -> M:
+    async def _ask_and_note[M: HsmMessage](
+        self, request: HsmRequest, response_type: type[M], deadline: float | None
+    ) -> M:
         try:
             response = await super().ask(request, response_type, deadline=deadline)
         except LinkLost:

@@ -55,7 +55,7 @@ class ClientCertificate:
     """Whether Create Key Pair may give this client a private key that `Get` returns."""
 
     @classmethod
-    def read(cls, der: bytes) -> "ClientCertificate":
+    def read(cls, der: bytes) -> ClientCertificate:
         """Parses a DER certificate. Raises `ValueError`."""
         loaded = x509.load_der_x509_certificate(der)
         name, expires_s = certified_name(der), int(loaded.not_valid_after_utc.timestamp())
@@ -110,7 +110,7 @@ def requested_key(request: bytes) -> bytes:
     try:
         loaded = load(request)
         key, is_signed = loaded.public_key(), loaded.is_signature_valid
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         raise CertificateRefused("this is not a certificate signing request (PKCS #10, as PEM or DER)") from None
     if not is_signed:
         raise CertificateRefused("the request's signature is invalid, or uses an algorithm weaker than SHA-256")

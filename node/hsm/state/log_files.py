@@ -98,7 +98,7 @@ def _frame_at(content: bytes, position: int) -> tuple[LogFrame, int] | None:
         return None
     try:
         entries = _DECODER.decode(content[position + _HEAD.size : body_end])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return None
     return LogFrame(previous, content[body_end:end], sequence, entries), end
 

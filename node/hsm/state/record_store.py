@@ -118,7 +118,7 @@ class RecordStore:
         self._load()
 
     @classmethod
-    def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> "RecordStore":
+    def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> RecordStore:
         """Opens the database, creating it if necessary. Blocking. Raises `StoreError`."""
         path = folder / FILE_NAME
         if disk.size(folder / DAMAGED_NAME):
@@ -137,7 +137,7 @@ class RecordStore:
             raise
         return store
 
-    def verification(self) -> Generator[None, None, None]:
+    def verification(self) -> Generator[None]:
         """Verifies in steps that the file has exactly the committed rows. Raises `StoreDamaged`.
 
         The first step checks the file's structure, and blocks. Each later step verifies one row.
@@ -309,7 +309,7 @@ class RecordStore:
     def _open(self, table: int, key: bytes, record: bytes) -> bytes:
         try:
             return self._cipher.decrypt(record[:NONCE_BYTES], record[NONCE_BYTES:], bytes([table]) + key)
-        except (InvalidTag, TypeError, ValueError):
+        except InvalidTag, TypeError, ValueError:
             raise StoreDamaged(self.database.path, f"a row of table {table} is corrupt, or isn't this node's") from None
 
 

@@ -113,7 +113,7 @@ def open_hsm_secrets(seal: Seal, *, data: Path, disk: Disk) -> HsmSecrets:
     """
     try:
         return _decoder.decode(open_bytes(read_sealed(data, disk), seal))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         raise SealError(f"{data} holds no HSM node, or one of another version of keycluster") from None
 
 

@@ -6,7 +6,7 @@ each deletion or reset is also stored in a separate record, which overrides the 
 If two nodes have reset the same user's password concurrently, the user is treated as locked.
 """
 
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -18,10 +18,8 @@ from keycluster.node.hsm_protocol.facts import content_of
 NO_EPOCH: Final = 0
 """The password epoch of a user whose concurrent password resets conflict. No session is valid for it."""
 
-U = TypeVar("U", bound=UserFact)
 
-
-def stored_user(store: RecordStore, record_type: type[U], name: str) -> U | None:
+def stored_user[U: UserFact](store: RecordStore, record_type: type[U], name: str) -> U | None:
     """Returns the record of the HSM user `name`, even if the user was deleted, or None if there is no record.
 
     `record_type` is `CryptoUserFact` for an application's crypto user, and `UserFact` for any other user. A user whose

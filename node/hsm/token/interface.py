@@ -143,7 +143,7 @@ class Token(Protocol):
     masking_generation: int
     """The generation of masking keys that wraps new keys. The caller sets it."""
 
-    async def run(self, task_status: "trio.TaskStatus[None]" = ...) -> None:
+    async def run(self, task_status: trio.TaskStatus[None] = ...) -> None:
         """Opens the token, signals `task_status`, and keeps the token working until cancelled.
 
         Raises `TokenFailed` if the token can't be opened. Later failures are either transient or reported by `status`.

@@ -9,7 +9,7 @@ all earlier generations, to unwrap the copies that were made under them.
 
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -31,7 +31,7 @@ class Purpose(StrEnum):
     """The HMAC keys of applications."""
 
     @classmethod
-    def of(cls, key_type: KeyType) -> "Purpose":
+    def of(cls, key_type: KeyType) -> Purpose:
         return cls.HMAC if key_type is KeyType.HMAC else cls.APPLICATIONS
 
 
@@ -48,7 +48,7 @@ NOT_ENABLED: Final = {
 }
 PREMATURE: Final = "these masking keys are for a rotation that hasn't happened"
 
-Slot: TypeAlias = tuple[int, str]
+type Slot = tuple[int, str]
 """One masking key's generation, and its name in that kind of token."""
 SOFTWARE_NAMES: Final = ("stores", "applications")
 PKCS11_NAMES: Final = ("stores", "rsa", "ec", "aes")
@@ -82,7 +82,7 @@ def unpack(content: bytes, names: Sequence[str], *, size: int) -> dict[Slot, byt
             return {slot: content[size * number : size * (number + 1)] for number, slot in enumerate(slots)}
     try:
         entries = msgspec.msgpack.decode(content.removeprefix(MAGIC), type=list[tuple[int, str, bytes]])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         entries = []
     known = {*names, Purpose.HMAC}
     if not entries or any(generation < 0 or name not in known or len(key) != size for generation, name, key in entries):

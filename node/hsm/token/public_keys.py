@@ -1,6 +1,6 @@
 """Parses and checks the public keys of crypto users' key pairs and of backups, for software and PKCS #11 tokens."""
 
-from typing import Final, TypeAlias
+from typing import Final
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from keycluster.cluster.wire.hsm_mechanisms import DIGEST_INFO_PREFIXES, Hash, KeyType, Mechanism, Operation
 from keycluster.node.hsm.token.interface import KeyNotAccepted
 
-PublicKey: TypeAlias = rsa.RSAPublicKey | ec.EllipticCurvePublicKey
+PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey
 
 CURVES: Final[dict[KeyType, ec.EllipticCurve]] = {
     KeyType.P256: ec.SECP256R1(),
@@ -41,7 +41,7 @@ def load_public_key(key_type: KeyType, der: bytes) -> PublicKey:
     """Parses an untrusted SubjectPublicKeyInfo. Raises `KeyNotAccepted` unless it is a key of this type."""
     try:
         key = load_der_public_key(der) if names_algorithm(key_type, der) else None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         key = None
     if (
         isinstance(key, rsa.RSAPublicKey)

@@ -65,5 +65,5 @@ def rewrap_masking_keys(
             return entropy.wrap(pack(masking_keys, SOFTWARE_NAMES), to=transport_key, info=TRANSPORT_INFO)
         numbers = rsa.RSAPublicNumbers(RECOVERY_KEY_EXPONENT, int.from_bytes(transport_key))
         return wrap_each(masking_keys, numbers.public_key(), PKCS11_NAMES)
-    except (WrapError, ValueError):
+    except WrapError, ValueError:
         raise KeyNotAccepted(f"this is not a {kind} token's transport key") from None

@@ -5,7 +5,6 @@ Files are replaced atomically. `seals/sealing.py` defines their format.
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -13,8 +12,6 @@ from msgspec import Struct
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.node.hsm.token.interface import TokenFailed
 from keycluster.node.seals.sealing import Seal, SealError, SealTag, open_bytes, seal_bytes
-
-T = TypeVar("T")
 
 
 class SealedFiles:
@@ -28,7 +25,7 @@ class SealedFiles:
         self._seal = Seal(SealTag.KEY_FILE, secret)
         self._entropy = entropy
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Runs `work` off the event loop. Raises `TokenFailed` if the disk fails."""
         try:
             return await self.disk.run(work)

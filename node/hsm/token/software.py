@@ -79,7 +79,7 @@ class _Content(Struct, frozen=True, array_like=True, omit_defaults=True):
     """The generation, purpose and value of each further masking key."""
 
     @classmethod
-    def of(cls, keys: Mapping[Slot, bytes]) -> "_Content":
+    def of(cls, keys: Mapping[Slot, bytes]) -> _Content:
         others = dict(keys)
         first, second = (others.pop((0, name), b"") for name in SOFTWARE_NAMES)
         return cls(first, second, tuple((*slot, key) for slot, key in sorted(others.items())))
@@ -191,7 +191,7 @@ class SoftwareToken:
             try:
                 packed = self._entropy.unwrap(wrapped, key_pair=pair, info=TRANSPORT_INFO)
                 keys = unpack(packed, SOFTWARE_NAMES, size=KEY_BYTES)
-            except (WrapError, ValueError):
+            except WrapError, ValueError:
                 raise KeyNotAccepted("the masking key wasn't wrapped for this token") from None
             if is_premature(keys, generation_max):
                 raise KeyNotAccepted(PREMATURE)
@@ -286,7 +286,7 @@ class SoftwareToken:
             return nonce + cipher.encrypt(nonce, use.content, use.aad)
         try:
             return cipher.decrypt(use.content[:NONCE_BYTES], use.content[NONCE_BYTES:], use.aad)
-        except (InvalidTag, ValueError):  # ValueError: too short to contain a nonce.
+        except InvalidTag, ValueError:  # ValueError: too short to contain a nonce.
             return CiphertextRefused("the ciphertext doesn't verify")
 
     def _load(self, names: Iterable[bytes]) -> dict[bytes, AESGCM]:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
@@ -40,8 +40,6 @@ CACHED_KEYS_MAX: Final = 4_096
 OPERATION_THREADS: Final = 4
 INLINE_OPERATIONS_MAX: Final = 16
 """Up to this many symmetric or P-256 operations run on the event loop. Each is faster than a switch to a thread."""
-
-T = TypeVar("T")
 
 
 class _KeyFile(Struct, frozen=True, array_like=True):
@@ -238,6 +236,6 @@ def _header(key_type: KeyType) -> bytes:
     return key_type.encode() + b"\0"
 
 
-async def _in_thread(work: Callable[[], T], limiter: trio.CapacityLimiter) -> T:
+async def _in_thread[T](work: Callable[[], T], limiter: trio.CapacityLimiter) -> T:
     """Runs `work`, which must have no side effects, in a thread that is abandoned on cancellation."""
     return await trio.to_thread.run_sync(work, limiter=limiter, abandon_on_cancel=True)

@@ -7,7 +7,7 @@ source.
 
 import hmac
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from cryptography.exceptions import InternalError, InvalidTag, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
@@ -48,7 +48,7 @@ class SecretKey:
             self.gcm = AESGCM(material)
 
 
-LoadedKey: TypeAlias = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | SecretKey
+LoadedKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | SecretKey
 
 IMPORT_KEY_TYPE: Final = KeyType.RSA_3072
 IMPORT_HASH: Final = Hash.SHA256
@@ -85,7 +85,7 @@ def unwrap_import(import_key: rsa.RSAPrivateKey, wrapped: bytes) -> bytes:
     try:
         carrier = import_key.decrypt(wrapped[:size], _oaep(IMPORT_HASH, b""))
         return aes_key_unwrap_with_padding(carrier, wrapped[size:])
-    except (ValueError, InvalidUnwrap):
+    except ValueError, InvalidUnwrap:
         raise KeyNotAccepted(IMPORT_REFUSED) from None
 
 
@@ -98,7 +98,7 @@ def checked_material(key_type: KeyType, material: bytes, public_key: bytes) -> b
     public = load_public_key(key_type, public_key)
     try:
         key = load_key(key_type, material) if names_algorithm(key_type, material) else None
-    except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):
+    except ValueError, TypeError, UnsupportedAlgorithm, InternalError:
         key = None
     if key is not None and public_key_of(key) == public_der(public) and _is_consistent(key):
         signature = operate(key_type, key, pairwise_test(key_type))
@@ -132,7 +132,7 @@ def operate(key_type: KeyType, key: LoadedKey, operation: Operation) -> bytes | 
         return _OPERATIONS[operation.mechanism](key_type, key, operation)
     except TokenError as error:
         return error
-    except (ValueError, InternalError):
+    except ValueError, InternalError:
         return MechanismRefused(f"the input or parameters of {operation.mechanism} don't fit a {key_type} key")
 
 

@@ -1,21 +1,19 @@
 """An LRU cache of decoded rows. It is bounded in bytes, because rows differ in size, and limits each account's share.
 
 Python's garbage collector pauses the node while it visits every object that could be part of a cycle. With 100,000 keys
-that would take longer than an election timeout. The cache therefore consists of objects that the collector doesn't
-track: plain dictionaries, whose keys are bytes and whose values are structs with `gc=False`. In return, no cached
-object may refer back to the cache, because that cycle would never be freed.
+that would take longer than an election timeout. The cache therefore consists of structs with `gc=False`, which the
+collector doesn't track. That leaves it a dictionary and an HMAC for each key, about 75 ms for 100,000. In return, no
+cached object may refer back to the cache, because that cycle would never be freed.
 """
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from keycluster.cluster.types import AccountId
-
-K = TypeVar("K")
 
 Row = tuple[int, bytes]
 """A row's table and key."""
@@ -161,7 +159,7 @@ class RowCache:
         return CacheStatistics(len(self._kept), self._bytes_kept)
 
 
-def oldest_of(entries: Mapping[K, object]) -> list[K]:
+def oldest_of[K](entries: Mapping[K, object]) -> list[K]:
     """Returns the oldest key or, for a large dictionary, a batch of the oldest keys.
 
     Evicting in batches is faster, because Python scans past all deleted entries to find a dictionary's first key.

@@ -8,7 +8,7 @@ checked both before and after it.
 
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from enum import Enum
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.crypto.key_pairs import PrivateKey
@@ -17,8 +17,6 @@ from keycluster.cluster.key_specs import Family, KeySpec
 from keycluster.cluster.rerun import RerunHandler
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.invocation import Invocation
-
-T = TypeVar("T")
 
 
 class Cost(Enum):
@@ -56,7 +54,7 @@ class SliceDone(RerunHandler):
     """
 
 
-def result_of(call: Invocation, name: Hashable, cost: Cost, work: Callable[[Helpers], Awaitable[T]]) -> T:
+def result_of[T](call: Invocation, name: Hashable, cost: Cost, work: Callable[[Helpers], Awaitable[T]]) -> T:
     """Returns the result of `work` if an earlier run of the handler requested it, and otherwise raises
     `NotComputedYet`.
 
@@ -68,11 +66,11 @@ def result_of(call: Invocation, name: Hashable, cost: Cost, work: Callable[[Help
     return cast(T, call.computed[name])
 
 
-def in_thread(call: Invocation, name: Hashable, cost: Cost, work: Callable[[], T]) -> T:
+def in_thread[T](call: Invocation, name: Hashable, cost: Cost, work: Callable[[], T]) -> T:
     return result_of(call, name, cost, lambda helpers: helpers.compute(work))
 
 
-def load_then_analyse(call: Invocation, load: Callable[[], Callable[[], T]], cost: Cost = Cost.ANALYSIS) -> T:
+def load_then_analyse[T](call: Invocation, load: Callable[[], Callable[[], T]], cost: Cost = Cost.ANALYSIS) -> T:
     """Runs `load` on the event loop, and the job that it returns in a thread. A request can have one such analysis.
 
     The result describes the state that `load` saw. The job must neither read the state nor raise KmsError.
@@ -82,7 +80,7 @@ def load_then_analyse(call: Invocation, load: Callable[[], Callable[[], T]], cos
     return in_thread(call, load_then_analyse, cost, load())
 
 
-def authorised_once(call: Invocation, resource: object, authorise: Callable[[], T]) -> T:
+def authorised_once[T](call: Invocation, resource: object, authorise: Callable[[], T]) -> T:
     """Returns the result of `authorise`. A rerun calls it only if `resource` or the caller's policies have changed.
 
     So a handler that runs many times pays for its decisions once. Conditions on the time aren't tested again.
@@ -114,7 +112,7 @@ def compilation(needed: NotCompiledYet, *, is_first: bool) -> NotComputedYet:
     return NotComputedYet(work, Cost.POLICIES if is_first else Cost.ANALYSIS, lambda helpers: helpers.compute(work))
 
 
-def with_key(call: Invocation, key: CachedKey, work: Callable[[], T]) -> T:
+def with_key[T](call: Invocation, key: CachedKey, work: Callable[[], T]) -> T:
     """Runs an operation with a key pair, in a thread if it is slow. Call it at most once per run of a handler.
 
     If the request's alias has been moved to another key in the meantime, the work is repeated.

@@ -16,17 +16,14 @@ entry that is created or deleted between two pages may or may not appear, but no
 import binascii
 import hmac
 import struct
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.wire.errors import InvalidMarkerException
 from keycluster.node.operations.framework.invocation import Invocation
-
-T = TypeVar("T")
 
 VERSION = 1
 TAG_BYTES = 16
@@ -43,7 +40,7 @@ class Listing:
 
 
 @dataclass(frozen=True, slots=True)
-class Page(Generic[T]):
+class Page[T]:
     """The entries of one page, and the marker for the next page, which is None on the last page."""
 
     entries: Sequence[T]
@@ -62,11 +59,11 @@ def give(keyring: Keyring, generation: int, listing: Listing, position: str) -> 
 def take(keyring: Keyring, listing: Listing, marker: str) -> str:
     """Returns the position in a marker. Raises InvalidMarkerException unless the marker was issued for this listing."""
     try:
-        content = urlsafe_b64decode(marker.encode("ascii") + b"=" * (-len(marker) % 4))
+        content = b64decode(marker.encode("ascii"), b"-_", padded=False, ignorechars=b"")
         _, generation = _HEADER.unpack_from(content)
         position = content[_HEADER.size + TAG_BYTES :].decode()
         given = give(keyring, generation, listing, position)
-    except (UnicodeError, binascii.Error, struct.error, GenerationUnknown):
+    except UnicodeError, binascii.Error, struct.error, GenerationUnknown:
         raise InvalidMarkerException("Invalid marker") from None
     if not hmac.compare_digest(given.encode(), marker.encode()):
         raise InvalidMarkerException("Invalid marker")
@@ -89,7 +86,9 @@ def page_size(asked: int | None, default: int, most: int) -> int:
     return default if asked is None else min(asked, most)
 
 
-def page_of(call: Invocation, listing: Listing, found: list[T], limit: int, *, position: Callable[[T], str]) -> Page[T]:
+def page_of[T](
+    call: Invocation, listing: Listing, found: list[T], limit: int, *, position: Callable[[T], str]
+) -> Page[T]:
     """The first `limit` entries of `found`. If `found` has more, the page gets a marker."""
     entries = found[:limit]
     if len(found) <= limit:

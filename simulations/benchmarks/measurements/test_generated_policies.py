@@ -62,7 +62,7 @@ def timings(kind: PolicyKind) -> Iterator[Timing]:
     for name, shape in GENERATED.items():
         if statements := fill(shape.build, kind):
             text = document_of(kind, statements, {"AWS": "*"} if kind is PolicyKind.TRUST else "*")
-            yield Timing(name, statements, *map(min, *(timed(text, kind, shape) for _ in range(ROUNDS))))
+            yield Timing(name, statements, *map(min, *(timed(text, kind, shape) for _ in range(ROUNDS)), strict=True))
 
 
 def timed(text: str, kind: PolicyKind, shape: Shape) -> tuple[float, float, int]:

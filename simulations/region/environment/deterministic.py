@@ -27,7 +27,7 @@ from contextlib import ExitStack, contextmanager
 from heapq import heappush
 from math import inf
 from pathlib import Path
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 import trio
 from trio._core import _entry_queue, _io_epoll, _run
@@ -46,7 +46,6 @@ __all__ = [
     "run_deterministically",
 ]
 
-T = TypeVar("T")
 
 READ_SOURCES = {
     _run: "0354771966e15f5549a6d6b3cfaba8b666a429712c54af367c368c27c8edcb7b",
@@ -234,7 +233,7 @@ def current_loop() -> Loop:
     return _current
 
 
-def run_deterministically(
+def run_deterministically[T](
     main: Callable[[], Awaitable[T]], *, seed: int | str, leave_out: Collection[str] = frozenset()
 ) -> T:
     """Like `trio.run(main)`, but in virtual time starting at 0, and with the same events for the same seed.

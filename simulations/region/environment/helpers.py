@@ -3,11 +3,9 @@
 from collections.abc import Callable
 from hashlib import sha256
 from importlib import import_module
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
-
-T = TypeVar("T")
 
 HELPER_S: Final = 0.2
 THREAD_S: Final = 0.02
@@ -24,7 +22,7 @@ class SimHelpers:
 
     cores = 2
 
-    async def compute(self, work: Callable[[], T]) -> T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         await trio.sleep(THREAD_S)
         return work()
 

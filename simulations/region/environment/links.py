@@ -13,12 +13,10 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Protocol, TypeVarTuple, Unpack
+from typing import Protocol
 
 from keycluster.cluster.types import MILLISECOND
 from keycluster.simulations.region.environment.wire import Wire
-
-Args = TypeVarTuple("Args")
 
 MICROSECOND = 1_000
 
@@ -94,8 +92,8 @@ class Link:
     source: str
     target: str
     rng: random.Random
-    links: "Links" = field(repr=False)
-    back: "Link" = field(init=False, repr=False)
+    links: Links = field(repr=False)
+    back: Link = field(init=False, repr=False)
     """The other direction."""
     latency_ns: int = LATENCY_FAR_NS[0]
     spread_ns: int = LATENCY_FAR_NS[1] - LATENCY_FAR_NS[0]
@@ -278,10 +276,10 @@ class Links:
         link = self._links.get((source, target))
         return link if link is not None else self._new_link(source, target)
 
-    def carry(
+    def carry[*Args](
         self,
         link: Link,
-        callback: Callable[[Unpack[Args]], object],
+        callback: Callable[[*Args], object],
         *args: *Args,
         retry_ns: int = RETRANSMISSION_NS,
         wanted: Callable[[], bool],

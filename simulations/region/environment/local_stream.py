@@ -22,7 +22,7 @@ class LocalStream:
     peer_public_key = peer_certificate = None
     peer_address = "local:0"
     tls = "", ""
-    other: "LocalStream"
+    other: LocalStream
 
     def __init__(self, wire: Wire, rng: Random) -> None:
         self._wire = wire

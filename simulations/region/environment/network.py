@@ -115,7 +115,7 @@ class SimNetwork:
     def tap(self, tap: Callable[[str, str, bytes], object] | None) -> None:
         self.links.tap = tap
 
-    def of(self, name: str) -> "HostNetwork":
+    def of(self, name: str) -> HostNetwork:
         """Returns the `Network` for the current process of a node or client. After `down`, it returns a new one.
 
         The caller's machine must be up.
@@ -237,7 +237,7 @@ class SimNetwork:
             else:
                 listener.statistics.handshakes_failed += 1
                 stream.refuse()
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError:
             pass
         finally:
             listener.statistics.connections -= 1
@@ -256,7 +256,7 @@ class HostNetwork:
         self._network = network
         self._handed: dict[str, Callable[[], bool]] = {}
 
-    def for_child(self, addresses: Collection[str], takes: Callable[[], bool]) -> "HostNetwork":
+    def for_child(self, addresses: Collection[str], takes: Callable[[], bool]) -> HostNetwork:
         """Returns the `Network` for a child of this process, as `Children.start` describes."""
         child = HostNetwork(self._network, self.name)
         child._handed = dict.fromkeys(addresses, takes)

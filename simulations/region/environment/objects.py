@@ -80,7 +80,7 @@ class SimObjectStore:
         """Ends the requests that still hang since an outage. Returns whether there were any."""
         return bool(self._hanging.unpark_all())
 
-    def open(self, _bucket: Bucket) -> "SimObjectStore":
+    def open(self, _bucket: Bucket) -> SimObjectStore:
         return self
 
     async def create(self, name: str, content: bytes, *, metadata: Mapping[str, str] = NO_METADATA) -> None:

@@ -28,10 +28,10 @@ from trio._core import _run
 from keycluster.cluster.invariant import require
 from keycluster.simulations.region.environment.deterministic import Loop, current_loop, patched, take_off_shields
 
-_of_task: ContextVar["Process | None"] = ContextVar("process", default=None)
+_of_task: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
-def process_of(task: trio.lowlevel.Task) -> "Process | None":
+def process_of(task: trio.lowlevel.Task) -> Process | None:
     """Returns the simulated process that a task belongs to, if any."""
     return task.context.get(_of_task)  # None for a task without a process.
 
@@ -136,7 +136,7 @@ class _StepCounter(trio.abc.Instrument):
     """Counts the steps of processes. It is installed only while a callback is pending, since it costs 0.3 µs per
     step."""
 
-    table: "_Table"
+    table: _Table
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         process = process_of(task)

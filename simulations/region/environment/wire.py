@@ -7,13 +7,10 @@ tasks and set events, but must not block. An exception in a callback ends the ru
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
-from typing import TypeVarTuple, Unpack
 
 import trio
 
 from keycluster.simulations.region.environment.deterministic import current_loop
-
-Args = TypeVarTuple("Args")
 
 
 class Wire:
@@ -34,11 +31,11 @@ class Wire:
     def now_ns(self) -> int:
         return self._clock.now_ns
 
-    def at(self, at_ns: int, callback: Callable[[Unpack[Args]], object], *args: *Args) -> None:
+    def at[*Args](self, at_ns: int, callback: Callable[[*Args], object], *args: *Args) -> None:
         """Runs `callback(*args)` at `at_ns`. If that time has passed, it runs before any task runs again."""
         heappush(self._heap, (at_ns, self._numbers(), callback, args))
 
-    def after(self, delay_ns: int, callback: Callable[[Unpack[Args]], object], *args: *Args) -> None:
+    def after[*Args](self, delay_ns: int, callback: Callable[[*Args], object], *args: *Args) -> None:
         """Runs `callback(*args)` after `delay_ns`."""
         heappush(self._heap, (self._clock.now_ns + delay_ns, self._numbers(), callback, args))
 

@@ -105,7 +105,7 @@ class TenantCluster:
                     await officer.remove(lost)
             others = officer.members
             self.members = [*others, await join_cluster(config, officer, environment=environment)]
-        except (OfficerFailed, LinkLost, HsmRefusal):
+        except OfficerFailed, LinkLost, HsmRefusal:
             return False
         return True
 

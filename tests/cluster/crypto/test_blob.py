@@ -43,7 +43,7 @@ randoms = st.binary(min_size=28, max_size=28)
 def opens(whole: bytes, key: BlobKey = KEY, context: bytes = CONTEXT) -> bool:
     try:
         key.decrypt(parse_blob(whole), context)
-    except (BlobMalformed, BlobUnverified):
+    except BlobMalformed, BlobUnverified:
         return False
     return True
 

@@ -61,7 +61,7 @@ def test_the_library_has_no_name_for_it(name: str) -> None:
 def test_the_library_reads_no_such_key(name: str) -> None:
     try:
         key = load_der_private_key(bytes.fromhex(PRIVATE_KEYS[name]), None)
-    except (UnsupportedAlgorithm, ValueError):
+    except UnsupportedAlgorithm, ValueError:
         return
     pytest.fail(advice(name, type(key).__name__))
 

@@ -71,7 +71,7 @@ def test_message_of_any_bytes(content: bytes) -> None:
     """Any input either decodes to a message or raises the decoder's error."""
     try:
         message_decoder.decode(content)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return
 
 

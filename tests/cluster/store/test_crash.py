@@ -220,7 +220,7 @@ def test_store_on_a_disk_whose_syncs_lie_loses_commits(
         disk.crash()
         try:
             workload.recover()
-        except (Lost, StoreError):
+        except Lost, StoreError:
             pass
         else:
             kept += 1

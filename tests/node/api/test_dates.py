@@ -1,7 +1,6 @@
 """A request's date is the moment at which the server read it, however long the request then waits."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import pytest
 import trio
@@ -22,7 +21,6 @@ from tests.support.context_on_memory import NOW
 from tests.support.node.api.aws_clients import connected, http, sign
 from tests.support.node.api.region import Region
 
-T = TypeVar("T")
 READ_AT = RunningTime(100 * SECOND)
 
 
@@ -31,7 +29,7 @@ class LongLine(FairScheduler):
 
     region: Region
 
-    async def run(self, account: str, work: Callable[[], T]) -> T:
+    async def run[T](self, account: str, work: Callable[[], T]) -> T:
         self._wait()
         return await super().run(account, work)
 

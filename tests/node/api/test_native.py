@@ -1,6 +1,5 @@
 """The native API: login, responses, and isolation between clients."""
 
-import sys
 from collections.abc import Callable
 
 import msgspec
@@ -531,10 +530,6 @@ async def test_answer_that_comes_in_the_step_of_the_connections_end_is_counted_o
         frame(b"\x90\x90"),
         frame(b"\x91\x95\x00\xa1E\x01\xc0\x80"),
         frame(b"\x91\x95\x01\xa1E\x00\xc0\x80"),
-        pytest.param(
-            frame(b"\x91\x95\x01\xa1E\x01\xc0" + b"\x91" * 5_000 + b"\xc0"),
-            marks=pytest.mark.inapplicable_if(sys.version_info >= (3, 12), reason="later Pythons read this frame"),
-        ),
         pytest.param(frame(b"\x91\x95\x01\xa1E\x01\xc0" + b"\x91" * 900_000 + b"\xc0"), id="deeper than any stack"),
         frame(b"\x91\x95\x01\xa1\xff\x01\xc0\x80"),
         frame(b"\xdd\xff\xff\xff\xff"),

@@ -1,7 +1,7 @@
 """The query protocol: botocore's forms are decoded, each field's constraints hold, and other input is rejected."""
 
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 import msgspec
@@ -25,8 +25,6 @@ from keycluster.node.api.route import Route
 from keycluster.node.operations.registry import request_type
 from tests.support.node.api.botocore_query import OPERATIONS_OF_IDENTITIES, form_of, model_of
 from tests.support.node.api.query_values import VALUES
-
-T = TypeVar("T", bound=Shape)
 
 VERSIONS = {"sts": "2011-06-15", "iam": "2010-05-08"}
 
@@ -128,7 +126,7 @@ def test_form_means_what_the_native_api_would_read(members: dict[str, Any]) -> N
 # Hostile forms.
 
 
-def read(kind: type[T], body: bytes) -> T:
+def read[T: Shape](kind: type[T], body: bytes) -> T:
     _, fields = read_form(body, version="1")
     return FormDecoder(kind).decode(fields)
 

@@ -183,7 +183,7 @@ async def test_nothing_is_lost_or_told_apart_by_a_crash_at_any_step(autojump_clo
 
         try:
             await live()
-        except* (DiskGone, RecordNotDurable):
+        except* DiskGone, RecordNotDurable:
             crashes += 1
         was_gone = disk.is_gone
         disk.crash()

@@ -41,7 +41,7 @@ class Spool(KeptAtOnce):
 class Node:
     """A node that tracks and reports key usage."""
 
-    def __init__(self, region: "Region", name: str) -> None:
+    def __init__(self, region: Region, name: str) -> None:
         self.region, self.name = region, name
         self.spool, self.uses = Spool(), KeyUses(name)
         self.trail = AuditRecorder(self.spool, cluster_time=region.consensus.cluster_time, uses=self.uses)  # type: ignore[arg-type]

@@ -5,7 +5,6 @@ import json
 import shutil
 from collections import Counter
 from datetime import UTC, datetime
-from functools import partial
 from types import SimpleNamespace
 
 import msgspec
@@ -43,10 +42,12 @@ from keycluster.node.audit_tools.checking.trail import check_trail
 from keycluster.node.audit_tools.lookup import merge_process
 from keycluster.node.audit_tools.reading import files as trail_files
 from keycluster.node.audit_tools.reading import parts, summaries
+from keycluster.node.audit_tools.reading.days import Day
 from keycluster.node.audit_tools.reading.events import SeenEvents, decode_events
 from keycluster.node.audit_tools.reading.excerpts import ExcerptFinder
 from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files, read_parts
-from keycluster.node.audit_tools.reading.query import Query, matching_records
+from keycluster.node.audit_tools.reading.query import Query
+from keycluster.node.audit_tools.reading.search import TrailSearch
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.reading.summaries import StoredSummary, SummaryReader
 from keycluster.node.audit_tools.reading.summary_filter import SummaryFilter
@@ -196,8 +197,10 @@ def test_a_search_for_a_role_opens_the_files_whose_kms_reads_may_name_it(trail, 
     files = list_files([DirectorySource(trail)])
     assert {file.name for file in files if file not in finder.of_files(files)} == {packed.log_files[0].name}
     summarise(trail)
-    found = finder.read_parts(files, partial(matching_records, query), summarising.Silent())
-    assert sum(b"ListRetirableGrants" in one.text for _, records in found for one in records) == 1
+    found = TrailSearch(query, Silent(), uses_summaries=True).by_file(
+        [Day(files[0].newest.date(), files[0].source, [files])], newest_first=False
+    )
+    assert sum(b"ListRetirableGrants" in one.text for file in found for part in file.parts for one in part) == 1
     assert not SummaryFilter(query).is_exact
 
 

@@ -4,7 +4,6 @@ import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 import trio
@@ -31,7 +30,6 @@ from keycluster.node.identity.recovery_wraps import seal_recovery_key
 from keycluster.node.system.environment import RealDisk, RealEntropy
 from tests.support.context_on_memory import NOW, REGION, MemoryState, StillConsensus
 
-T = TypeVar("T")
 GENERATIONS = ((1, b"\7" * 32),)
 KEYRING = Keyring(REGION, dict(GENERATIONS), 1)
 
@@ -52,7 +50,7 @@ class CopyingConsensus(StillConsensus):
 class InlineDisk(RealDisk):
     """A disk without threads, because a mock clock doesn't wait for them."""
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         await trio.lowlevel.checkpoint()
         return work()
 

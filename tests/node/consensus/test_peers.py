@@ -83,7 +83,7 @@ class Member:
         )
         self.peers.connect_to(self)
 
-    def knows(self, *others: "Member") -> None:
+    def knows(self, *others: Member) -> None:
         self.known = {other.name: Peer(other.name, other.party.public_key, other.address) for other in others}
         self.peers.members_changed()
 

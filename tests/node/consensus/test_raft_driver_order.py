@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TypeVar, cast
+from typing import cast
 
 import pytest
 import trio
@@ -26,7 +26,6 @@ from keycluster.node.consensus.raft_driver import LogRetention, RaftDriver, Touc
 from keycluster.node.consensus.store_executor import StoreExecutor
 from keycluster.node.storage.data_directory import Stores
 
-T = TypeVar("T")
 N2, N3 = NodeId("n2"), NodeId("n3")
 LONG_S = 4 * snapshot_files.FETCHED_S
 
@@ -109,7 +108,7 @@ class Bench:
 
     # The disk: blocking work runs immediately, and completes when the test allows.
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         await trio.lowlevel.checkpoint()
         result = work()
         last = self.events[-1] if self.events else ""

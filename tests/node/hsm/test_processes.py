@@ -63,7 +63,7 @@ class Processes:
                     async with self.cluster.link(place) as link:
                         await link.ask(request, KeyMade)
                         return
-                except (LinkLost, HsmRefusal):
+                except LinkLost, HsmRefusal:
                     await trio.sleep(0.05)
 
     async def end(self) -> None:
@@ -108,7 +108,7 @@ async def test_no_acknowledged_key_is_lost_by_kills(tmp_path: Path, kind: TokenK
                         async with cluster.link(next(places)) as link:
                             assert len((await link.ask(MakeKey(name), KeyMade)).azs) == 2
                             made[name] = (await link.ask(Encrypt(name, name, b""), Content)).content
-                    except (LinkLost, HsmRefusal):
+                    except LinkLost, HsmRefusal:
                         await trio.sleep(0.05)
                 if number % MADE_BETWEEN_KILLS == 0:
                     ready.set()

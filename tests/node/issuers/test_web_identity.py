@@ -275,7 +275,7 @@ def test_signed_nonsense_is_a_refusal(claims: dict[str, Any], header: dict[str, 
     token = issuer.token({**issuer.claims(NOW), **claims}, {**issuer.header(), **header})
     try:
         assert verified(token, issuer=issuer).identity.values("sub")
-    except (InvalidIdentityTokenException, ExpiredTokenException):
+    except InvalidIdentityTokenException, ExpiredTokenException:
         return
 
 

@@ -1,4 +1,4 @@
-"""A port steers clients from a costly key exchange group to P-256, and locks none out."""
+"""A port steers clients from a costly key exchange group to a cheap one, and locks none out."""
 
 import re
 import shutil
@@ -16,15 +16,14 @@ from keycluster.node.system.client_hello import (
     P256,
     X25519,
     Groups,
+    cheap_group,
     groups_in,
-    is_cheap,
-    should_use_p256,
     system_groups,
 )
 from keycluster.node.system.network import RealNetwork
 from tests.support.node.system.tls_parties import new_parties
 
-P384, HYBRID, GREASE = 24, 0x11EC, 0x1A1A
+P384, HYBRID, LARGE_HYBRID, GREASE = 24, 0x11EC, 0x11ED, 0x1A1A
 CLASSICAL = Groups(frozenset({P256, P384, X25519}), (X25519,))
 MODERN = Groups(CLASSICAL.supported | {HYBRID}, (HYBRID, X25519))
 
@@ -59,27 +58,22 @@ def test_a_damaged_hello_raises_nothing(edits):
 @pytest.mark.parametrize(
     ("supported", "shared", "server", "expected"),
     [
-        ({P384, P256}, (P384,), CLASSICAL, True),
-        ({GREASE, P384, P256}, (GREASE, P384), MODERN, True),
-        ({P384, P256}, (), CLASSICAL, True),
-        ({P384}, (P384,), CLASSICAL, False),
-        ({X25519, P384, P256}, (X25519,), CLASSICAL, False),
-        ({HYBRID, X25519, P256}, (HYBRID, X25519), CLASSICAL, False),
-        ({HYBRID, P384, P256}, (HYBRID, P384), CLASSICAL, True),
-        ({HYBRID, P384, P256}, (HYBRID, P384), MODERN, False),
-        ({HYBRID, P384, P256}, (P384,), MODERN, False),
-        ({P384, P256}, (P384,), Groups(frozenset({P384}), (P384,)), False),
-        ({P384, P256}, (P384,), None, False),
+        ({P384, P256}, (P384,), CLASSICAL, P256),
+        ({GREASE, P384, P256}, (GREASE, P384), MODERN, P256),
+        ({P384, P256}, (), CLASSICAL, P256),
+        ({P384}, (P384,), CLASSICAL, None),
+        ({X25519, P384, P256}, (P384, P256), CLASSICAL, P256),
+        ({HYBRID, X25519, P256}, (HYBRID, X25519), CLASSICAL, X25519),
+        ({HYBRID, P384, P256}, (HYBRID, P384), CLASSICAL, P256),
+        ({HYBRID, P384, P256}, (HYBRID, P384), MODERN, HYBRID),
+        ({HYBRID, X25519}, (X25519,), MODERN, HYBRID),
+        ({LARGE_HYBRID, X25519}, (X25519,), Groups(frozenset({LARGE_HYBRID, X25519}), ()), None),
+        ({P384, P256}, (P384,), Groups(frozenset({P384}), (P384,)), None),
+        ({P384, P256}, (P384,), None, None),
     ],
 )
-def test_p256_replaces_only_a_costly_classical_group(supported, shared, server, expected):
-    assert should_use_p256(Groups(frozenset(supported), shared), server) is expected
-
-
-def test_a_hello_is_cheap_only_if_all_its_usable_shares_are():
-    assert is_cheap(Groups(MODERN.supported, (GREASE, HYBRID, X25519)), MODERN)
-    assert not is_cheap(Groups(MODERN.supported, (X25519, P384)), MODERN)
-    assert not is_cheap(None, MODERN)
+def test_a_cheap_group_is_chosen_but_never_instead_of_a_post_quantum_one(supported, shared, server, expected):
+    assert cheap_group(Groups(frozenset(supported), shared), server) == expected
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")

@@ -70,7 +70,7 @@ async def is_admitted(network: RealNetwork, address: str, party: Party, server: 
             address, identity=party.identity, peer_ca=ca.certificate, expected_public_key=server.public_key
         )
         return await ask(stream) == b"hello"
-    except (DialError, trio.BrokenResourceError):
+    except DialError, trio.BrokenResourceError:
         return False
 
 

@@ -229,7 +229,7 @@ class Later(datetime):
     """A clock at which the month is over."""
 
     @classmethod
-    def now(cls, tz: Any = None) -> "Later":
+    def now(cls, tz: Any = None) -> Later:
         return cls(2027, 6, 1, tzinfo=tz)
 
 

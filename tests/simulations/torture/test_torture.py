@@ -29,14 +29,14 @@ ENDS_S_MAX = 100.0
 
 
 @contextmanager
-def _torture(folder: Path, *options: str, path: Path | None = None) -> Iterator["subprocess.Popen[str]"]:
+def _torture(folder: Path, *options: str, path: Path | None = None) -> Iterator[subprocess.Popen[str]]:
     """Runs the command, and stops it on exit."""
     with _keycluster("test", "torture", "--dir", str(folder), *options, path=path, cwd=folder.parent) as process:
         yield process
 
 
 @contextmanager
-def _keycluster(*words: str, path: Path | None = None, cwd: Path | None = None) -> Iterator["subprocess.Popen[str]"]:
+def _keycluster(*words: str, path: Path | None = None, cwd: Path | None = None) -> Iterator[subprocess.Popen[str]]:
     process = subprocess.Popen(
         [sys.executable, "-m", "keycluster", *words],
         stdin=subprocess.DEVNULL,
@@ -83,7 +83,7 @@ def _state(pid: int) -> str:
         return ""
 
 
-def _wait_until(process: "subprocess.Popen[str]", condition: Callable[[], bool]) -> None:
+def _wait_until(process: subprocess.Popen[str], condition: Callable[[], bool]) -> None:
     """Waits for the condition, and fails if the process exits first."""
     wait_for(lambda: condition() or process.poll() is not None, seconds_max=ENDS_S_MAX)
     assert process.poll() is None

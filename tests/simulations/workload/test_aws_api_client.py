@@ -47,7 +47,7 @@ class Server:
         self.requests: list[HttpRequest] = []
         self.dialled: list[str] = []
 
-    async def dial(self, address: str) -> "Conversation":
+    async def dial(self, address: str) -> Conversation:
         self.dialled.append(address)
         if self.script and self.script[0] == NOT_THERE:
             del self.script[0]

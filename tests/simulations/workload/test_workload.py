@@ -385,7 +385,7 @@ def test_chosen_request_id_is_given_out_once() -> None:
         async def disable_key(self, **_: object) -> list[bytes]:
             return [next_id(), next_id()]
 
-        def at(self, _: str) -> "Tries":
+        def at(self, _: str) -> Tries:
             return self
 
     async def main() -> object:

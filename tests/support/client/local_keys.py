@@ -32,12 +32,12 @@ class LocalKeys:
     def unwrap(self, arn: str, blob: bytes, context: dict[str, str] | None) -> bytes:
         try:
             return self._wrapping[arn].decrypt(blob[:12], blob[12:], encode_context(context or {}))
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             pass
         for other, key in self._wrapping.items():
             try:
                 key.decrypt(blob[:12], blob[12:], encode_context(context or {}))
-            except (InvalidTag, ValueError):
+            except InvalidTag, ValueError:
                 continue
             raise IncorrectKeyException(f"The blob is under {other}")
         raise InvalidCiphertextException

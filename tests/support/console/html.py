@@ -11,15 +11,15 @@ VOID = {"br", "col", "hr", "img", "input", "link", "meta", "wbr"}
 class Element:
     tag: str
     attributes: dict[str, str] = field(default_factory=dict)
-    children: list["Element | str"] = field(default_factory=list, repr=False)
+    children: list[Element | str] = field(default_factory=list, repr=False)
 
-    def walk(self) -> Iterator["Element"]:
+    def walk(self) -> Iterator[Element]:
         for child in self.children:
             if isinstance(child, Element):
                 yield child
                 yield from child.walk()
 
-    def all(self, tag: str = "", css_class: str = "", **attributes: str) -> list["Element"]:
+    def all(self, tag: str = "", css_class: str = "", **attributes: str) -> list[Element]:
         """Returns the descendants with this tag, class and attributes."""
         return [
             each

@@ -36,7 +36,7 @@ _accounts = itertools.count(500_000_000_001)
 class View:
     """A response, after any redirects."""
 
-    browser: "Browser"
+    browser: Browser
     response: httpx.Response
 
     def __repr__(self) -> str:
@@ -71,7 +71,7 @@ class View:
         rows = [row for table in tables for body in table.all("tbody") for row in body.all("tr")]
         return [[cell.text for cell in row.children if isinstance(cell, Element)] for row in rows]
 
-    def follow(self, text: str) -> "View":
+    def follow(self, text: str) -> View:
         """Opens the first link with this text, preferring those outside the navigation."""
         links = [
             link
@@ -82,7 +82,7 @@ class View:
         assert links, f"no link {text!r} in {self}"
         return self.browser.get(str(self.response.url.join(links[0].attributes["href"])))
 
-    def submit(self, button_text: str, /, **fields: str | list[str]) -> "View":
+    def submit(self, button_text: str, /, **fields: str | list[str]) -> View:
         """Fills in the form that has this button, and presses the button."""
         for form in self.dom.all("form"):
             for button in form.all("button"):
@@ -94,13 +94,13 @@ class View:
     def warnings(self) -> list[str]:
         return [each.text for each in self.dom.all(css_class="alert") if "warn" in each.attributes["class"].split()]
 
-    def confirm(self, **fields: str) -> "View":
+    def confirm(self, **fields: str) -> View:
         """Presses the button of a change's review."""
         forms = [form for form in self.dom.all("form") if form.all("input", name="confirmed")]
         assert forms, f"no review in {self}"
         return self.press(forms[0], forms[0].all("button")[-1], fields)
 
-    def press(self, form: Element, button: Element, fields: dict) -> "View":
+    def press(self, form: Element, button: Element, fields: dict) -> View:
         own = button.attributes
         values = form.form_values() | ({own["name"]: own.get("value", "")} if "name" in own else {}) | fields
         action = self.response.url.join(own.get("formaction") or form.attributes.get("action", ""))

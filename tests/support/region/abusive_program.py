@@ -39,7 +39,7 @@ async def with_most_values(store: Callable[[int], Awaitable[Any]], count: int) -
     while True:
         try:
             return await store(count)
-        except (errors.MalformedPolicyDocumentException, errors.LimitExceededException):
+        except errors.MalformedPolicyDocumentException, errors.LimitExceededException:
             if count == 1:
                 raise
             count = count * 3 // 4

@@ -42,7 +42,7 @@ class Tap:
             async for content in source:
                 said += content
                 await sink.send_all(content)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass
         scope.cancel()
 

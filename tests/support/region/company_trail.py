@@ -9,7 +9,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import accumulate, product
+from itertools import accumulate, batched, product
 from pathlib import Path
 from random import Random
 from uuid import UUID
@@ -42,7 +42,6 @@ from keycluster.node.audit.summaries.content import (
     decode_summary,
     encode_summary,
 )
-from keycluster.node.audit_tools.reading.files import batched
 from keycluster.node.audit_tools.reading.summaries import Summary
 from keycluster.node.audit_tools.summarising import APART_BYTES
 

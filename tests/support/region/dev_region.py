@@ -85,7 +85,7 @@ class Ports:
     native_told: int | None = None
 
     @classmethod
-    def free(cls) -> "Ports":
+    def free(cls) -> Ports:
         return cls(free_port(), free_port(), free_port())
 
 
@@ -354,6 +354,6 @@ def dev_region(folder: Path, *options: str, python: Path | str = sys.executable)
     finally:
         try:
             region.stop()
-        except (subprocess.TimeoutExpired, ProcessLookupError):
+        except subprocess.TimeoutExpired, ProcessLookupError:
             region.kill_all()
             raise

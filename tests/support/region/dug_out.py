@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -36,7 +35,6 @@ from tests.support.region.node_disk import NodeDisk
 
 ROWS_MAX = 1000
 _PEM_LINE = re.compile(rb"\n[A-Za-z0-9+/]{64}\r?\n")
-R = TypeVar("R", bound=Record)
 
 
 @dataclass
@@ -148,7 +146,7 @@ def _dig_out_state(secrets: Secrets, view: StateView, keyring: Keyring) -> None:
         secrets.add(f"secret of join token {token.token_id.hex()}", secret)
 
 
-def _rows(view: StateView, table: Table, kind: type[R]) -> list[R]:
+def _rows[R: Record](view: StateView, table: Table, kind: type[R]) -> list[R]:
     return [decode_record(row, kind) for _, row in view.scan(table, limit=ROWS_MAX)]
 
 

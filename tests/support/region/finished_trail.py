@@ -10,7 +10,7 @@ import os
 import time
 from base64 import b32encode
 from collections.abc import Iterable
-from itertools import product
+from itertools import batched, product
 from pathlib import Path
 from random import Random
 
@@ -33,7 +33,6 @@ from keycluster.node.audit.summaries.content import (
     decode_summary,
 )
 from keycluster.node.audit.summaries.positions import ChainRange
-from keycluster.node.audit_tools.reading.files import batched
 from keycluster.node.audit_tools.reading.summaries import Summary
 from keycluster.node.audit_tools.summarising import APART_BYTES
 from tests.support.integrations.minio import PASSWORD, USER

@@ -31,7 +31,7 @@ async def write(client: KeyClient) -> None:
 async def rewrite(client: KeyClient, key: str) -> None:
     try:
         await client.tag_resource(key_id=key, tags=TAGS[:1], timeout=30)
-    except (errors.KmsError, errors.KeyClientError):
+    except errors.KmsError, errors.KeyClientError:
         await trio.sleep(0.01)
 
 

@@ -22,10 +22,10 @@ class NodeDisk:
     data: Path
 
     @classmethod
-    def of(cls, folder: Path) -> "NodeDisk":
+    def of(cls, folder: Path) -> NodeDisk:
         return cls(folder, folder / "data")
 
-    def copy_to(self, place: Path) -> "NodeDisk":
+    def copy_to(self, place: Path) -> NodeDisk:
         """Copies the current data to `place`. The seal is not copied."""
         if place.exists():
             shutil.rmtree(place)

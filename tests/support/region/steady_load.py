@@ -125,6 +125,6 @@ async def until_serves(region: DevRegion, *names: str, role: str | None = None, 
 async def _serves(client: KeyClient, name: str, role: str | None) -> bool:
     try:
         status = await client.at(name).node_status(timeout=1)
-    except (errors.KmsError, errors.KeyClientError):
+    except errors.KmsError, errors.KeyClientError:
         return False
     return status.serving and role in (None, status.role)

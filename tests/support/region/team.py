@@ -60,7 +60,7 @@ class Team:
 
     @classmethod
     @asynccontextmanager
-    async def of(cls, region: DevRegion) -> "AsyncIterator[Team]":
+    async def of(cls, region: DevRegion) -> AsyncIterator[Team]:
         async with AsyncExitStack() as stack:
             root = await stack.enter_async_context(KeyClient.from_endpoints(region.endpoints_file))
             key = (await root.create_key()).key_metadata.key_id

@@ -89,7 +89,7 @@ def _own_cgroup() -> Path:
 class Machine:
     """Its disk is the read-only `layers`, the uppermost first, and its own `changes`."""
 
-    def __init__(self, host: str, folder: Path, *, layers: Sequence[Path], switch: "Machine | None") -> None:
+    def __init__(self, host: str, folder: Path, *, layers: Sequence[Path], switch: Machine | None) -> None:
         self.host, self.folder, self.changes, self._switch = host, folder, folder / "changes", switch
         self.layers = layers
         self.environment = dict(ENVIRONMENT)

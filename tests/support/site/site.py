@@ -166,7 +166,7 @@ class Site:
             machine.cut_power()
 
     @contextmanager
-    def running_copy(self, directory: Path) -> Iterator["Site"]:
+    def running_copy(self, directory: Path) -> Iterator[Site]:
         """Boots a copy of this site, which is switched off."""
         copy = Site(directory)
         copy.shares, copy.keys, copy._empty, copy._packaged = self.shares, self.keys, self._empty, self._packaged

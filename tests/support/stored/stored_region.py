@@ -205,7 +205,7 @@ def pack(folder: Path, names: Iterable[str], archive: Path) -> None:
         file.write(lzma.compress(packed.getvalue(), preset=9 | lzma.PRESET_EXTREME))
 
 
-def unpack(archive: Path, folder: Path) -> "StoredRegion":
+def unpack(archive: Path, folder: Path) -> StoredRegion:
     with tarfile.open(archive) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no `data_filter`.
         tar.extractall(folder)
@@ -221,7 +221,7 @@ def _binds(lock: socket.socket, address: str) -> bool:
 
 
 @contextmanager
-def runnable(archive: Path, folder: Path) -> Iterator["StoredRegion"]:
+def runnable(archive: Path, folder: Path) -> Iterator[StoredRegion]:
     """Unpacks a region whose nodes will be started, and kills them on exit.
 
     All copies of an archive have the same addresses and CA, so a client can't tell their nodes apart. So pytest's

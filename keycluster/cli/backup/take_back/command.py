@@ -18,7 +18,7 @@ DESCRIPTION: Final = (
 )
 
 
-def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     summary = "list lost keys in a backup or an archive, or bring them back"
     parser = region_command(
         noun(commands, "key"),

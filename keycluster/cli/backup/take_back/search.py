@@ -68,7 +68,7 @@ class KeySearch:
         self.unchecked: list[str] = []
         """The parts of an archive that may have further keys, each with the reason."""
 
-    def copies(self, place: Path | Bucket, output: Output) -> Generator[KeyCopy, None, None]:
+    def copies(self, place: Path | Bucket, output: Output) -> Generator[KeyCopy]:
         """Yields each key at least once."""
         timelines = timelines_at(place, self._environment, with_hidden=self._options.hidden_versions)
         if not timelines:

@@ -19,7 +19,7 @@ def read_ca_file(path: Path) -> str:
     text = read_text_file(path, "CA certificates")
     try:
         certificates = [] if "PRIVATE KEY" in text else x509.load_pem_x509_certificates(text.encode())
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         certificates = []
     pem = "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in certificates)
     if not 0 < len(pem) <= PEM_CHARS_MAX:
@@ -33,7 +33,7 @@ def is_valid_for(chain: bytes, host: str) -> bool:
     try:
         extensions = x509.load_pem_x509_certificates(chain)[0].extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         return False
     try:
         return ip_address(host) in names.get_values_for_type(x509.IPAddress)

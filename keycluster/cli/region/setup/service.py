@@ -47,7 +47,7 @@ class Users:
     _node_variables: Mapping[str, str] = field(default_factory=dict, repr=False)
     _operator_variables: Mapping[str, str] = field(default_factory=lambda: dict(os.environ), repr=False)
 
-    def with_variables(self, variables: Mapping[str, str]) -> "Users":
+    def with_variables(self, variables: Mapping[str, str]) -> Users:
         """Adds the service's variables, which apply only within `as_node`, because the node's user can edit them."""
         return replace(self, _node_variables={name: variables[name] for name in filter(_APPLIED.fullmatch, variables)})
 

@@ -1,6 +1,6 @@
 """The messages between a member and its device's worker process. Each is one frame of msgpack."""
 
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec import Struct
 
@@ -46,8 +46,8 @@ class Failure(Struct, frozen=True):
     is_wrong_pin: bool = False
 
 
-Call: TypeAlias = CbcCall | Identify | LogIn
-Result: TypeAlias = bytes | Failure
+Call = CbcCall | Identify | LogIn
+Result = bytes | Failure
 
 
 class Batch(Struct, frozen=True, array_like=True):

@@ -11,7 +11,6 @@ The keys of KMS custom key stores are wrapped under a separate masking key, whic
 
 import hmac
 from collections.abc import Callable, Iterator, Mapping
-from typing import TypeAlias
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenFailed
@@ -23,7 +22,7 @@ from keycluster.node.hsm.token.pkcs11.templates import changed, lasting, tempora
 from keycluster.node.pkcs11.module import Pkcs11Error
 from keycluster.node.pkcs11.structures import Mechanism, Mechanisms, Template
 
-Unwrap: TypeAlias = Callable[[Template], int]
+type Unwrap = Callable[[Template], int]
 """Unwraps one particular key with the given attributes, and returns its handle."""
 
 

@@ -39,11 +39,11 @@ class Family(StrEnum):
         return Purpose.HMAC if self is Family.HMAC else Purpose.APPLICATIONS
 
     @classmethod
-    def having(cls, purpose: Purpose) -> list["Family"]:
+    def having(cls, purpose: Purpose) -> list[Family]:
         return [family for family in cls if family.purpose is purpose]
 
     @classmethod
-    def of(cls, key_type: KeyType) -> "Family":
+    def of(cls, key_type: KeyType) -> Family:
         return cls.RSA if key_type.is_rsa else cls.EC if key_type.is_ec else cls.AES if key_type.is_aes else cls.HMAC
 
 

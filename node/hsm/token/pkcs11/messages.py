@@ -5,7 +5,7 @@ response is a list of byte strings or errors. If the whole call failed, the list
 """
 
 from collections.abc import Sequence
-from typing import ClassVar, Final, TypeAlias
+from typing import ClassVar, Final
 
 import msgspec
 from msgspec import Struct
@@ -55,7 +55,7 @@ ERRORS: Final[dict[str, type[TokenError]]] = {
     for kind in (TokenFailed, TokenFull, KeyMissing, KeyNotAccepted, CiphertextRefused, MechanismRefused, PinRefused)
 }
 
-Answer: TypeAlias = Sequence[bytes | Refusal]
+Answer = Sequence[bytes | Refusal]
 
 
 def values(answer: Sequence[bytes | Refusal]) -> Sequence[bytes]:
@@ -333,7 +333,7 @@ class DeleteOwnKeys(Call, frozen=True):
     seconds: ClassVar[float] = 3_600.0
 
 
-AnyCall: TypeAlias = (
+AnyCall = (
     MakeToken
     | FindToken
     | CheckPins

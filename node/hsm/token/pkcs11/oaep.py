@@ -36,7 +36,7 @@ def _openssl() -> ctypes.CDLL:
         try:
             library = ctypes.CDLL(name)
             check = library.RSA_padding_check_PKCS1_OAEP_mgf1
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             continue
         check.argtypes = (c_void_p, c_int, c_char_p, c_int, c_int, c_char_p, c_int, c_void_p, c_void_p)
         library.EVP_get_digestbyname.argtypes, library.EVP_get_digestbyname.restype = (c_char_p,), c_void_p

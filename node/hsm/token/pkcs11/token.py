@@ -103,7 +103,7 @@ class TokenSecrets:
     """HMAC key that authenticates the node's own objects in the token."""
 
     @classmethod
-    def derive(cls, secret: bytes) -> "TokenSecrets":
+    def derive(cls, secret: bytes) -> TokenSecrets:
         """Derives the token's PINs and other credentials from the node's 32-byte secret.
 
         Each PIN has 32 characters and 128 bits of entropy.

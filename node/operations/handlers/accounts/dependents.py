@@ -55,7 +55,7 @@ async def list_account_dependents(node: OperatorContext, call: OperatorCall) -> 
     await node.read(partial(check_known, account=account))
     try:
         at: _Position | None = _Position() if marker is None else msgspec.msgpack.decode(marker, type=_Position)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise ValidationException("The Marker is not from a previous response") from None
     if marker is None and (service := service_of(node.context.view, account)):
         counts[service, "service"] += 1

@@ -5,7 +5,7 @@ As IAM documents, a list may return fewer items than requested, even none, and s
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from keycluster.cluster.schema.iam.identities import PATH_CHARACTERS_MAX, RoleRecord, Tags
 from keycluster.cluster.schema.iam.managed_policies import ManagedPolicyRecord
@@ -20,9 +20,6 @@ PAGE_CHARACTERS_MAX: Final = 65_536
 but not returned, so they count at an eighth of their length."""
 _READ_AT_ONCE: Final = 10
 
-_Row = TypeVar("_Row", bound=Holder | ManagedPolicyRecord)
-_Item = TypeVar("_Item")
-
 
 class PageRequest(Protocol):
     @property
@@ -32,9 +29,9 @@ class PageRequest(Protocol):
     def max_items(self) -> int | None: ...
 
 
-def rows_page(
-    read: Callable[..., Iterable[tuple[str, _Row]]], request: PageRequest
-) -> tuple[list[tuple[str, _Row]], str | None]:
+def rows_page[Row: Holder | ManagedPolicyRecord](
+    read: Callable[..., Iterable[tuple[str, Row]]], request: PageRequest
+) -> tuple[list[tuple[str, Row]], str | None]:
     """Returns the rows after the request's marker, and the marker of the next page.
 
     `read(after=, limit=)` yields the rows in order, each with the marker that resumes after it.
@@ -42,11 +39,11 @@ def rows_page(
     return weighed_page(read, request, characters_of)
 
 
-def weighed_page(
-    read: Callable[..., Iterable[tuple[str, _Item]]], request: PageRequest, weigh: Callable[[_Item], int]
-) -> tuple[list[tuple[str, _Item]], str | None]:
+def weighed_page[Item](
+    read: Callable[..., Iterable[tuple[str, Item]]], request: PageRequest, weigh: Callable[[Item], int]
+) -> tuple[list[tuple[str, Item]], str | None]:
     """Like `rows_page`, for any items. `weigh` returns an item's share of `PAGE_CHARACTERS_MAX`."""
-    page: list[tuple[str, _Item]] = []
+    page: list[tuple[str, Item]] = []
     after, characters = request.marker or "", 0
     while found := list(read(after=after, limit=_READ_AT_ONCE)):
         for marker, row in found:
@@ -57,7 +54,9 @@ def weighed_page(
     return page, None
 
 
-def named_page(read: Callable[..., Iterable[_Row]], request: PageRequest) -> tuple[list[_Row], str | None]:
+def named_page[Row: Holder | ManagedPolicyRecord](
+    read: Callable[..., Iterable[Row]], request: PageRequest
+) -> tuple[list[Row], str | None]:
     """Like `rows_page`, for rows whose marker is their name."""
     page, marker = rows_page(lambda **position: ((row.name, row) for row in read(**position)), request)
     return [row for _, row in page], marker
@@ -69,7 +68,7 @@ def sorted_page(names: Sequence[str], request: PageRequest) -> tuple[Sequence[st
     return left[:limit], left[limit - 1] if len(left) > limit else None
 
 
-def numbered_page(items: Sequence[_Item], request: PageRequest) -> tuple[tuple[_Item, ...], str | None]:
+def numbered_page[Item](items: Sequence[Item], request: PageRequest) -> tuple[tuple[Item, ...], str | None]:
     """Pages through a short list whose items don't fit in a marker. The marker is the position of the next item."""
     marker = request.marker or "0"
     if not (marker.isascii() and marker.isdigit()):

@@ -15,7 +15,7 @@ reject the request, which for a ciphertext is its decryption. Error codes and me
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.authorisation.sharing import owns_key
@@ -70,8 +70,6 @@ from keycluster.node.operations.handlers.key_stores.encryption import (
 )
 from keycluster.node.operations.handlers.keys import rsa_encryption
 from keycluster.node.operations.handlers.keys.use_checks import check_algorithm, check_recipient, end_dry_run, required
-
-T = TypeVar("T")
 
 IGNORE_CIPHERTEXT: Final = "IGNORE_CIPHERTEXT"
 DATA_KEY_BYTES: Final = {"AES_256": 32, "AES_128": 16}
@@ -270,7 +268,7 @@ def _random_bytes(plaintext: bytes) -> GenerateRandomResponse:
     return GenerateRandomResponse(plaintext=plaintext)
 
 
-def _new_data_key(
+def _new_data_key[T](
     call: Invocation,
     request: GenerateDataKeyRequest | GenerateDataKeyWithoutPlaintextRequest,
     respond: Callable[[CachedKey, bytes, bytes], T],
@@ -289,7 +287,7 @@ def _new_data_key(
     return respond(key, data_key, blob)
 
 
-def _new_data_key_pair(
+def _new_data_key_pair[T](
     call: Invocation,
     request: GenerateDataKeyPairRequest | GenerateDataKeyPairWithoutPlaintextRequest,
     respond: Callable[[CachedKey, bytes, bytes, bytes], T],

@@ -1,7 +1,5 @@
 """Checks that the data-plane handlers share. Error codes and messages are AWS's."""
 
-from typing import TypeVar
-
 from keycluster.cluster.schema.limits import check_offered
 from keycluster.cluster.wire.errors import (
     DRY_RUN_SUCCEEDED,
@@ -13,8 +11,6 @@ from keycluster.cluster.wire.errors import (
 from keycluster.cluster.wire.operations import RecipientInfo
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.invocation import Invocation
-
-T = TypeVar("T")
 
 
 def usable_key(call: Invocation, reference: str, usage: str, algorithm: str) -> CachedKey:
@@ -52,7 +48,7 @@ def end_dry_run(dry_run: bool | None) -> None:
         raise DryRunOperationException(DRY_RUN_SUCCEEDED)
 
 
-def required(value: T | None, member: str) -> T:
+def required[T](value: T | None, member: str) -> T:
     if value is None:
         raise ValidationException(
             f"1 validation error detected: Value at '{member}' failed to satisfy constraint: Member must not be null"

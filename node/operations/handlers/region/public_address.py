@@ -38,7 +38,7 @@ def _only_certificates(pem: str | None) -> str:
         return ""
     try:
         certificates = x509.load_pem_x509_certificates(pem.encode())
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise ValidationException("The CA certificates aren't valid X.509 certificates in PEM") from None
     return "".join(one.public_bytes(Encoding.PEM).decode() for one in certificates)
 

@@ -82,7 +82,7 @@ def ask_as_nobody(files: Files, port: int) -> Item | None:
     try:
         with RawClient(files, port, ssl.create_default_context(cafile=files.ca)) as client:
             return client.ask(ASK)
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return None
 
 

@@ -189,8 +189,8 @@ async def test_the_list_has_all_pages_and_escapes_names(tmp_path, capsys, monkey
 async def test_bad_input_gets_a_clear_error(tmp_path, capsys, monkeypatch):
     async with desk_with_admin(tmp_path, capsys) as desk:
         await desk.keys("create", "n" * 255)
-        for name in ("", "n" * 256, "a\nb", "\udcff"):
-            assert "1 to 255 printable characters" in await desk.keys("create", name, status=1)
+        for bad in ("", "n" * 256, "a\nb", "\udcff"):
+            assert "1 to 255 printable characters" in await desk.keys("create", bad, status=1)
         assert "is not an address" in await desk.keys("list", address="127.0.0.1", status=1)
         assert "Connection refused" in await desk.keys("list", address=free_address(), status=1)
         assert "ca.pem: No such file" in await desk.keys("list", client="missing", status=1)

@@ -61,7 +61,7 @@ def is_tenant_key(key: bytes, wrapped: bytes) -> bool:
     proof = wrapped[-PROOF_BYTES:]
     try:
         AESGCM(key).decrypt(proof[:12], proof[12:], PROOF_AAD)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return False
     return True
 

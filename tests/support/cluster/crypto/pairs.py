@@ -39,7 +39,7 @@ class KnownKey:
                 region.put(self.id, material)
 
     @classmethod
-    def of_public(cls, region: KindsRegion, pair: Pair, public: bytes) -> "KnownKey":
+    def of_public(cls, region: KindsRegion, pair: Pair, public: bytes) -> KnownKey:
         """Returns a key that can only verify. Most published signature vectors omit the private key."""
         with patch.object(PrivateKey, "public_der", lambda self: public):
             return cls(region, pair, b"never opened")

@@ -56,7 +56,7 @@ class AppliedState(msgspec.Struct, frozen=True):
     membership: Membership
     last_leader: NodeId | None
 
-    def apply(self, entry: Entry) -> "AppliedState":
+    def apply(self, entry: Entry) -> AppliedState:
         assert entry.index == self.index + 1, f"{entry} applied after {self.index}"
         digest = zlib.crc32(b"%d %d %d " % (entry.index, entry.term, entry.kind) + entry.payload, self.digest)
         membership, leader = self.membership, self.last_leader
@@ -75,7 +75,7 @@ class AppliedState(msgspec.Struct, frozen=True):
         return len(content).to_bytes(2, "big") + content + bytes(SNAPSHOT_BYTES - 2 - len(content))
 
     @classmethod
-    def decode(cls, content: bytes) -> "AppliedState":
+    def decode(cls, content: bytes) -> AppliedState:
         """Raises `msgspec.DecodeError`."""
         assert len(content) == SNAPSHOT_BYTES
         return msgspec.msgpack.decode(content[2 : 2 + int.from_bytes(content[:2], "big")], type=cls)

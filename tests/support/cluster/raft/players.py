@@ -1,7 +1,6 @@
 """Helpers for testing a single member: the test sends its peers' messages and inspects its responses."""
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from keycluster.cluster.raft.messages import (
     AppendEntries,
@@ -14,7 +13,6 @@ from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
 from tests.support.cluster.raft.harness import Region, SimMember
 
-M = TypeVar("M")
 A, B, C, D = map(NodeId, "abcd")
 E_MS = 300
 
@@ -27,7 +25,7 @@ def alone(node: str = "a", voters: Sequence[str] = ("a", "b", "c"), **options: o
     return region, region[node]
 
 
-def said(region: Region, kind: type[M], *, to: str | None = None) -> list[M]:
+def said[M](region: Region, kind: type[M], *, to: str | None = None) -> list[M]:
     """Removes the messages in flight from the network, and returns those of one type."""
     return [letter.message for letter in region.take(to=to) if isinstance(letter.message, kind)]
 

@@ -89,7 +89,7 @@ class ClockByHand:
 class AppliedAtOnce(StillConsensus):
     """Applies proposals like a one-node log. A test can pause them with `before_apply` and `settling`."""
 
-    def __init__(self, state: MemoryState, region: "Region") -> None:
+    def __init__(self, state: MemoryState, region: Region) -> None:
         super().__init__(state)
         self.index = 1
         self.proposed: list[bytes] = []
@@ -225,7 +225,7 @@ class Region(ContextOnMemory):
         self.put(Table.ACCESS_KEYS, access_key_row(ACCESS_KEY), changed)
 
     @asynccontextmanager
-    async def connect(self, server: NativeServer | AwsServer) -> AsyncIterator["Client"]:
+    async def connect(self, server: NativeServer | AwsServer) -> AsyncIterator[Client]:
         """Yields a connection to the server. On exit the server must close its side by itself."""
         here, there = memory_stream_pair()
         async with trio.open_nursery() as nursery:
@@ -235,7 +235,7 @@ class Region(ContextOnMemory):
             await here.aclose()
 
     @asynccontextmanager
-    async def native(self, *, secret: str = SECRET) -> AsyncIterator["Client"]:
+    async def native(self, *, secret: str = SECRET) -> AsyncIterator[Client]:
         """Yields a connection that is logged in."""
         async with self.connect(self.native_server) as client:
             welcome = await client.log_in(secret=secret)
@@ -243,11 +243,11 @@ class Region(ContextOnMemory):
             yield client
 
 
-async def _serve(server: NativeServer | AwsServer, stream: "MemoryStream") -> None:
+async def _serve(server: NativeServer | AwsServer, stream: MemoryStream) -> None:
     try:
         await server.serve(stream)
         assert not server.connections.failed, "a bug closed a connection: see the log"
-    except* (trio.BrokenResourceError, trio.ClosedResourceError):
+    except* trio.BrokenResourceError, trio.ClosedResourceError:
         pass
     finally:
         await stream.aclose()

@@ -67,7 +67,7 @@ class Running:
 class Partitioned:
     """One member's network, without the connections that the test has cut."""
 
-    def __init__(self, cluster: "HsmCluster", node: NodeId) -> None:
+    def __init__(self, cluster: HsmCluster, node: NodeId) -> None:
         self._cluster, self._node, self._network = cluster, node, cluster.environment.network
 
     def __getattr__(self, name: str) -> object:

@@ -38,7 +38,7 @@ class Relay:
             while content := await source.receive_some(65_536):
                 await self._flows.wait()
                 await sink.send_all(content)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass
         await self._flows.wait()
         scope.cancel()

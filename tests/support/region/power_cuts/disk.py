@@ -35,11 +35,11 @@ class Step:
 
 @dataclass(slots=True)
 class Folder:
-    names: dict[str, "Folder | MemoryFile"] = field(default_factory=dict)
-    unsynced: dict[str, "list[Folder | MemoryFile | None]"] = field(default_factory=dict)
+    names: dict[str, Folder | MemoryFile] = field(default_factory=dict)
+    unsynced: dict[str, list[Folder | MemoryFile | None]] = field(default_factory=dict)
     """The successive targets of each entry that changed since the last sync, oldest first."""
 
-    def change(self, name: str, node: "Folder | MemoryFile | None") -> None:
+    def change(self, name: str, node: Folder | MemoryFile | None) -> None:
         self.unsynced.setdefault(name, [self.names.get(name)]).append(node)
         if node is None:
             del self.names[name]

@@ -6,7 +6,6 @@
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from keycluster.node.membership.release import THIS_RELEASE
 from keycluster.simulations.region.checks.logs import captured_logs
@@ -15,12 +14,10 @@ from keycluster.simulations.region.region import RegionShape, SimRegion, open_re
 from keycluster.simulations.region.template import template_of
 from keycluster.simulations.trace import Trace
 
-T = TypeVar("T")
-
 SHAPE = RegionShape(voters=3)
 
 
-def in_region(
+def in_region[T](
     body: Callable[[SimRegion], Awaitable[T]],
     *,
     seed: str = "1",

@@ -175,7 +175,7 @@ class RawClient:
         plain = socket.create_connection(("127.0.0.1", port), timeout=20)
         self._socket = (context or files.context()).wrap_socket(plain, server_hostname="127.0.0.1")
 
-    def __enter__(self) -> "RawClient":
+    def __enter__(self) -> RawClient:
         return self
 
     def __exit__(self, *_: object) -> None:
