@@ -37,7 +37,7 @@ from tests.support.node.hsm.token.devices import softhsm_device
 from tests.support.node.hsm.token.faults import Faults, build
 from tests.support.region import buggy_handler
 from tests.support.region.archived_region import until_archived
-from tests.support.released import released_python
+from tests.support.released import install_test_libraries, released_python
 from tests.support.stored.crashes import ACKNOWLEDGED, Acknowledged
 from tests.support.stored.device import DEVICE, DEVICE_BLOB, configure_device
 from tests.support.stored.features import MESSAGE, TIMEOUT_S, UNDELIVERED_CONTEXT, client_of, features_of
@@ -622,5 +622,6 @@ def record(kind: str) -> None:
 
 
 if __name__ == "__main__":
+    install_test_libraries(released_python(RELEASE))
     for scenario in SCENARIOS:
         record(scenario)

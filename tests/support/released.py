@@ -1,13 +1,17 @@
 """Installs released versions, each in its own venv, for tests that run one beside the current code.
 
-They come from git, so the clone needs its history. An installation is cached in `.released/`.
+They come from git, so the clone needs its history. They run on the Python that they were released for, and so must the
+scripts that tests give them: pyproject.toml lists those for Ruff. An installation is cached in `.released/`.
 """
 
 import fcntl
+import os
+import shutil
 import subprocess
 import sys
-import sysconfig
 from pathlib import Path
+
+import pytest
 
 from tests.support.git import require_git
 
@@ -19,6 +23,8 @@ COMMITS = {
     "0.5.0": "e35751e",
     "0.6.0": "503c32f7",
 }
+DEFAULT_PYTHON = "3.11"
+"""The Python of the releases that have no `.python-version`."""
 ROOT = Path(__file__).parents[2]
 
 
@@ -29,10 +35,10 @@ def released_python(release: str) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # Test files run concurrently.
-        shared_packages = f"{sys.version}\n{(ROOT / 'requirements.lock').read_text()}"
-        if not finished.exists() or finished.read_text() != shared_packages:
+        if not (finished.exists() and python.exists() and finished.read_text() == release):
+            finished.unlink(missing_ok=True)
             _install(COMMITS[release], folder / "source", python)
-            finished.write_text(shared_packages)
+            finished.write_text(release)
         _import_at_start(folder / "source", python)
     return python
 
@@ -57,15 +63,30 @@ def unpack(commit: str, folder: Path) -> None:
     subprocess.run(["tar", "-x"], cwd=folder, input=archive, check=True)
 
 
-def _install(commit: str, source: Path, python: Path) -> None:
-    """Installs the release with the dependencies that it pinned.
+def install_test_libraries(python: Path) -> None:
+    """Adds the libraries that the release pinned for its tests, such as PyKMIP. That takes a minute or more."""
+    _pip_install(python, "--require-hashes", "--requirement", python.parents[2] / "source/requirements.lock")
 
-    Its venv falls back to this interpreter's packages, so pip installs only those whose pinned versions differ. That
-    saves a minute for each release.
-    """
+
+def _install(commit: str, source: Path, python: Path) -> None:
+    """Installs the release with the dependencies that it pinned for a server."""
     unpack(commit, source)
-    subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", python.parent.parent], check=True)
-    (_site_packages(python) / "dependencies.pth").write_text(f"{Path(sysconfig.get_path('purelib')).resolve()}\n")
-    pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    subprocess.run([*pip, "--require-hashes", "--requirement", source / "requirements.lock"], check=True)
-    subprocess.run([*pip, "--no-deps", "--no-build-isolation", "--editable", source], check=True, capture_output=True)
+    subprocess.run([_base_python(source), "-m", "venv", "--clear", "--without-pip", python.parents[1]], check=True)
+    extras = source / "deploy/extras.lock"
+    pins = extras if extras.exists() else source / "requirements.lock"
+    _pip_install(python, "--require-hashes", "--requirement", pins)
+    _pip_install(python, "--no-deps", "--editable", source)
+
+
+def _base_python(source: Path) -> str:
+    pin = source / ".python-version"
+    name = f"python{pin.read_text().strip() if pin.exists() else DEFAULT_PYTHON}"
+    # The distribution's comes first, because it is an optimised build, unlike those of pyenv.
+    path = os.pathsep.join([os.defpath, *os.get_exec_path()])
+    return shutil.which(name, path=path) or pytest.skip(f"an earlier release needs {name} on the PATH")
+
+
+def _pip_install(python: Path, *arguments: str | Path) -> None:
+    pip = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--disable-pip-version-check"]
+    # Setuptools warns at length about every editable installation.
+    subprocess.run([*pip, *arguments], env=os.environ | {"PYTHONWARNINGS": "ignore"}, check=True)

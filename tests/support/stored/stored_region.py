@@ -207,7 +207,6 @@ def pack(folder: Path, names: Iterable[str], archive: Path) -> None:
 
 def unpack(archive: Path, folder: Path) -> StoredRegion:
     with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no `data_filter`.
         tar.extractall(folder)
     return StoredRegion(folder)
 
