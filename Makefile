@@ -6,6 +6,10 @@ VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 
+# A system's own python3 may be too old, which pip would report as missing packages.
+CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
+	{ echo "Python 3.15 or newer is needed. Name it, as in: make $(or $(MAKECMDGOALS),demo) PYTHON=python3.15" >&2; exit 1; }
+
 # Tests start hundreds of processes. Where this is set, each of them compiles the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -93,7 +97,7 @@ wheels: $(INSTALLED) ## build all wheels of an installation in wheels/
 	$(WHEEL) --no-deps --no-build-isolation .
 	KEYCLUSTER_COMPILE=1 $(WHEEL) --no-deps --no-build-isolation .
 
-# Builds dist/keycluster_VERSION_ARCHITECTURE.deb for this machine's release of Debian or Ubuntu, with the compiled wheel
+# Builds dist/keycluster_VERSION_ARCHITECTURE.deb for the venv's Python at its present path, with the compiled wheel
 # and the extras of a server. Raise REVISION to build a package that upgrades one of the same version.
 REVISION ?= 1
 
@@ -107,7 +111,8 @@ package: $(INSTALLED) ## build the Debian package in dist/
 # Builds in dist/release/ the wheels, the source distribution, the Debian package with its SBOM, the chart and their
 # checksums. Needs helm. docs/operate/release.md says how to reproduce and verify them.
 release: ## build a release's files in dist/release/
-	@/usr/bin/python3 -I tools/release.py --revision $(REVISION)
+	@$(CHECK_PYTHON)
+	@$(PYTHON) -I tools/release.py --revision $(REVISION)
 
 # Runs fresh seeds of both simulators for three minutes, and shrinks failures for up to one more. Failures are left in
 # simulation-failures/, with the command that repeats them.
@@ -140,9 +145,7 @@ api: $(INSTALLED) ## regenerate types, client methods and reference pages
 # Installs the pinned packages, checked by their hashes, then this checkout itself, editable and without dependencies.
 $(INSTALLED): requirements.lock pyproject.toml
 	@# An existing venv keeps its interpreter. To change that, remove the venv.
-	@# A system's own python3 may be too old, which pip would report as missing packages.
-	@test -x $(BIN)/pip || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
-		{ echo "Python 3.15 or newer is needed. Name it, as in: make demo PYTHON=python3.15" >&2; exit 1; }
+	@test -x $(BIN)/pip || $(CHECK_PYTHON)
 	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes --requirement requirements.lock
 	@# Setuptools warns at length that a folder named like the package hides it. Here that is the package.

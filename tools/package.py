@@ -1,7 +1,7 @@
 """Builds the Debian package from a directory of wheels, for `make package`.
 
-The package has a virtual environment for the system's Python, so it fits only the Debian or Ubuntu release and the
-architecture on which it was built. deploy/debian/ has its control file and maintainer scripts.
+The package has a virtual environment for the Python that builds it, so it fits only machines of the same architecture
+that have that Python at the same path. deploy/debian/ has its control file and maintainer scripts.
 """
 
 import argparse
@@ -9,9 +9,11 @@ import gzip
 import hashlib
 import os
 import platform
+import shlex
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
 from email.utils import formatdate
@@ -20,13 +22,13 @@ from pathlib import Path
 from string import Template
 from typing import Final
 
-from keycluster.cli.common.installation import PACKAGE_PROGRAM, TEMPLATES, template
+from keycluster.cli.common.installation import PACKAGE_PROGRAM, TEMPLATES, is_hidden_from_services, template
 from keycluster.node.system.commit import run_git
 from keycluster.node.system.installation import PACKAGE_DIRECTORY
 
 ROOT: Final = Path(__file__).parents[1]
 PYTHON: Final = f"python{sys.version_info.major}.{sys.version_info.minor}"
-SYSTEM_PYTHON: Final = Path("/usr/bin", PYTHON)
+INTERPRETER: Final = Path(sys.base_prefix, "bin", PYTHON).resolve()
 EXTRAS: Final = ("s3", "aws", "kubernetes", "console", "yaml")
 COMPLETIONS: Final = {
     "bash": "usr/share/bash-completion/completions/keycluster",
@@ -44,8 +46,10 @@ def main() -> None:
     parser.add_argument("--to", type=Path, default=ROOT / "dist", help="the directory for the package")
     parser.add_argument("--revision", default="1", help="the Debian revision; raise it to rebuild one version")
     options = parser.parse_args()
-    if shutil.which("dpkg-deb") is None or not SYSTEM_PYTHON.exists():
-        sys.exit(f"error: build the package on Debian or Ubuntu, with the system's Python: {SYSTEM_PYTHON} is needed")
+    if shutil.which("dpkg-deb") is None:
+        sys.exit("error: build the package on Debian or Ubuntu")
+    if is_hidden_from_services(INTERPRETER):
+        sys.exit(f"error: the services couldn't see {INTERPRETER}: build with a Python below /usr or /opt")
     os.umask(0o022)
     with tempfile.TemporaryDirectory() as directory:
         print(build(Path(directory, "root"), wheels=options.wheels, to=options.to, revision=options.revision))
@@ -86,12 +90,12 @@ def _install(environment: Path, wheels: Path) -> str:
     # Isolated, because PIP_FIND_LINKS could offer newer versions than the pinned ones.
     _run(sys.executable, "-m", "pip", "--isolated", *pip, "--target", libraries, *wanted)
     _remove_scripts(libraries)
-    _write(environment / "pyvenv.cfg", f"home = {SYSTEM_PYTHON.parent}\ninclude-system-site-packages = false\n")
+    _write(environment / "pyvenv.cfg", f"home = {INTERPRETER.parent}\ninclude-system-site-packages = false\n")
     (environment / "bin").mkdir()
-    (environment / "bin/python").symlink_to(SYSTEM_PYTHON)
+    (environment / "bin/python").symlink_to(INTERPRETER)
     # The services can't write bytecode, and dpkg would change the times with which Python validates it by default.
     compiling = ("-q", "--invalidation-mode", "unchecked-hash", "-s", libraries)
-    _run(SYSTEM_PYTHON, "-I", "-m", "compileall", *compiling, libraries)
+    _run(INTERPRETER, "-I", "-m", "compileall", *compiling, libraries)
     [installed] = distributions(name="keycluster", path=[str(libraries)])
     for file in installed.files or ():  # The dependencies' files stay as their authors published them.
         if file.suffix == ".so":
@@ -115,19 +119,39 @@ def _describe(root: Path, *, version: str, architecture: str) -> None:
     sums = (hashlib.md5(path.read_bytes(), usedforsecurity=False).hexdigest() for path in files)
     lines = (f"{digest}  {path.relative_to(root)}\n" for digest, path in zip(sums, files, strict=True))
     _write(root / "DEBIAN/md5sums", "".join(lines))
+    python_package = _package_of(INTERPRETER)
     control = Template((ROOT / "deploy/debian/control").read_text()).substitute(
         version=version,
         architecture=architecture,
         kibibytes=sum(path.stat().st_size // 1024 + 1 for path in files),
         maintainer=maintainer,
-        python=PYTHON,
+        python=f"{python_package}, " if python_package else "",
         libc=platform.libc_ver()[1],
     )
     _write(root / "DEBIAN/control", control)
     _write(root / "DEBIAN/conffiles", f"{NEEDRESTART}\n")
-    for name in ("postinst", "prerm", "postrm"):
-        _write(root / "DEBIAN" / name, (ROOT / "deploy/debian" / name).read_text())
+    scripts = {name: (ROOT / "deploy/debian" / name).read_text() for name in ("postinst", "prerm", "postrm")}
+    if python_package is None:  # Otherwise it would run before apt has installed that package.
+        scripts["preinst"] = _preinst()
+    for name, script in scripts.items():
+        _write(root / "DEBIAN" / name, script)
         (root / "DEBIAN" / name).chmod(0o755)
+
+
+def _package_of(interpreter: Path) -> str | None:
+    """Returns the Debian package that provides this Python with its standard library, if dpkg installed it."""
+    search = ["dpkg-query", "--search", str(interpreter)]
+    try:
+        found = subprocess.check_output(search, stderr=subprocess.DEVNULL, text=True)
+    except subprocess.CalledProcessError:
+        return None
+    return found.splitlines()[-1].partition(":")[0].removesuffix("-minimal")  # Diversions are listed first.
+
+
+def _preinst() -> str:
+    script = (ROOT / "deploy/debian/preinst").read_text().replace("@ABI@", sysconfig.get_config_var("SOABI"))
+    script = script.replace("@VERSION@", sysconfig.get_python_version())
+    return script.replace("@INTERPRETER@", shlex.quote(str(INTERPRETER)))
 
 
 def _maintainer() -> str:

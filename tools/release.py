@@ -1,10 +1,10 @@
 """Builds the files of a release from the checkout's commit, for `make release`.
 
-Two builds of one commit give identical files if they use the same versions of the system's `TOOLCHAIN` and of Helm.
-To keep the rest of the machine out, the sources come from `git archive`, the Python tools from lock files,
-all dates from the commit, and only variables for reaching a package index from the environment.
+Two builds of one commit give identical files if they use the same versions of the system's `TOOLCHAIN` and of Helm, and
+the same Python at the same path. To keep the rest of the machine out, the sources come from `git archive`, the Python
+tools from lock files, all dates from the commit, and only variables for reaching a package index from the environment.
 
-It runs with the system's Python before anything is installed, and so imports only the standard library.
+It runs before anything is installed, and so imports only the standard library.
 """
 
 import argparse
@@ -15,6 +15,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
 import tempfile
 from collections.abc import Mapping
@@ -22,8 +23,7 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
-PYTHON: Final = f"python{sys.version_info.major}.{sys.version_info.minor}"
-TOOLCHAIN: Final = ("binutils", "dpkg", "gcc", "libc6-dev", "liblzma5", f"{PYTHON}-dev", f"{PYTHON}-venv", "zlib1g")
+TOOLCHAIN: Final = ("binutils", "dpkg", "gcc", "libc6-dev", "liblzma5", "zlib1g")
 """The Debian packages whose versions can change the result. The SBOM records them."""
 INDEX_VARIABLES: Final = (
     *("HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "SSL_CERT_DIR", "SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"),
@@ -61,6 +61,8 @@ def _check_machine() -> str:
         sys.exit("error: build a release on Debian or Ubuntu")
     if missing := sorted({*TOOLCHAIN} - {*_installed_packages()}):
         sys.exit(f"error: packages are missing. Run: apt-get install {' '.join(missing)}")
+    if not Path(sysconfig.get_path("include"), "Python.h").exists():
+        sys.exit(f"error: the compiled wheel needs the C headers of {sys.executable}")
     return shutil.which("helm") or sys.exit("error: the chart needs `helm` on the PATH: see https://helm.sh")
 
 
@@ -96,6 +98,7 @@ def build(directory: Path, *, helm: str, revision: str) -> Path:
     installed = _installed_packages() | {"gcc": _run("gcc", "--version", environment=environment).splitlines()[0]}
     inputs = [f"commit={commit}", f"helm={_run(helm, 'version', '--short')}"]
     inputs += [f"{name}={installed[name]}" for name in TOOLCHAIN]
+    inputs += [f"python={sys.version}", f"python-path={Path(sys.executable).resolve()}"]
     step("writing the SBOM", python, "-m", "tools.sbom", package, *inputs)
     for wheel in source.glob("wheels/keycluster-*.whl"):
         shutil.copy(wheel, dist)

@@ -19,6 +19,7 @@ from tests.support.integrations.minio import PASSWORD, USER
 from tests.support.site.machine import debian_system
 from tests.support.site.site import Site
 from tests.support.waiting import wait_for
+from tools.package import INTERPRETER
 
 pytestmark = [pytest.mark.timeout(3_600), pytest.mark.skipif(os.geteuid() != 0, reason="namespaces need root")]
 
@@ -197,6 +198,26 @@ def test_a_unit_of_another_installation_is_left_running(site: Site) -> None:
     states = machine.run("dpkg --remove keycluster > /dev/null; systemctl is-active keycluster keycluster-console")
     assert states.split() == ["inactive", "active"]
     machine.run("dpkg --install keycluster_*.deb; systemctl start keycluster")
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        ("true", "it is missing"),
+        ("cp -a $PYTHON.moved $PYTHON; chmod 700 $PYTHON", "it fails for an unprivileged user"),
+        ("ln -s $PYTHON.moved /home/python; ln -s /home/python $PYTHON", "it fails in the services' sandbox"),
+    ],
+)
+def test_the_package_is_refused_if_the_services_could_not_run_its_python(site: Site, fault: str, cause: str) -> None:
+    machine, python = site["c"], {"PYTHON": str(INTERPRETER)}
+    state = "readlink /usr/lib/keycluster/current; dpkg-query --show --showformat='${Status}' keycluster"
+    before = machine.run(state)
+    try:
+        shown = machine.run(f"mv $PYTHON $PYTHON.moved; {fault}; ! dpkg --install keycluster_*.deb", python)
+    finally:
+        machine.run("rm -f $PYTHON /home/python; mv $PYTHON.moved $PYTHON", python)
+    assert f"at {INTERPRETER}, but {cause}" in shown
+    assert machine.run(state) == before
 
 
 def test_a_purge_keeps_the_keys(site: Site) -> None:

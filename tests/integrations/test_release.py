@@ -102,7 +102,7 @@ def test_a_later_build_in_another_environment_is_identical(release: Path, tmp_pa
 def test_quick_start(release: Path, source: str, tmp_path: Path) -> None:
     home = tmp_path / "home"
     requirement = f"git+file://{release.parents[1]}" if source == "git" else next(release.glob(source))
-    subprocess.run(["/usr/bin/python3", "-m", "venv", "--without-pip", home / ".venv"], check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", home / ".venv"], check=True)
     pip = [sys.executable, "-m", "pip", "--python", home / ".venv", "--quiet", "--disable-pip-version-check"]
     subprocess.run([*pip, "install", "--no-compile", requirement], cwd=home, check=True)
 

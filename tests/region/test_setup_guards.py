@@ -188,3 +188,12 @@ def test_a_certificate_is_checked_against_the_public_address(
     words = (*machine.create, "--certificate", pem, "--private-key", key)
     assert "only the CA's certificates" in run(*words, "--ca-file", key, status=2)
     assert ("isn't valid for kms.example.net" in run(*words, "--ca-file", pem)) == is_warned
+
+
+@pytest.mark.parametrize(("base", "is_refused"), [("/usr/local", False), ("/home/ops/.pyenv/versions/3.15.1", True)])
+def test_a_python_that_the_service_cannot_see_is_refused(
+    monkeypatch: pytest.MonkeyPatch, base: str, is_refused: bool
+) -> None:
+    python = SimpleNamespace(prefix="/opt/keycluster", executable="/opt/keycluster/bin/python", base_prefix=base)
+    monkeypatch.setattr(checks, "sys", python)
+    assert [finding.text.partition(":")[0] for finding in checks._check_python()] == [base] * is_refused

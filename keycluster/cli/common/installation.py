@@ -1,5 +1,6 @@
 """The installed program's own paths, and the systemd units and templates that it carries."""
 
+import os
 import sys
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,8 @@ _SERVICES: Final = {CONFIG: "keycluster", HSM_CONFIG: "keycluster-hsm"}
 DATA: Final = Path("/var/lib/keycluster/data")
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 """The PATH that systemd gives a service."""
+HOMES: Final = ("/home", "/root", "/run/user")
+_HIDDEN_BY_UNITS: Final = (*HOMES, "/tmp", "/var/tmp")  # noqa: S108  # Only compared.
 PACKAGE_PROGRAM: Final = "/usr/bin/keycluster"
 _PROGRAM_IN_TEMPLATES: Final = "/opt/keycluster/bin/keycluster"
 
@@ -39,6 +42,12 @@ def start_command(config: Path, noun: str = "node") -> str:
     """Returns the command that starts a node on this machine. `noun` is `hsm` for an HSM node."""
     service = service_of(config)
     return f"keycluster {noun} run --config {config}" if service is None else f"systemctl enable --now {service}"
+
+
+def is_hidden_from_services(path: Path | str) -> bool:
+    """Whether the units' sandbox hides this path, or the file that it links to."""
+    forms = Path(path), Path(os.path.realpath(path))
+    return any(form.is_relative_to(hidden) for form in forms for hidden in _HIDDEN_BY_UNITS)
 
 
 def lasting_python() -> str:

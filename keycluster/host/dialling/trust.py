@@ -1,7 +1,7 @@
 """TLS contexts for other people's servers, with the same rules on every Python version.
 
-From Python 3.13 on, `ssl.create_default_context` refuses CAs that don't follow RFC 5280 strictly. Many private ones
-don't, so a newer Python alone would cut a deployment off from its identity provider or its Kubernetes API.
+`ssl.create_default_context` refuses CAs that don't follow RFC 5280 strictly. Many private ones don't, so it would
+cut a deployment off from its identity provider or its Kubernetes API.
 """
 
 import ssl

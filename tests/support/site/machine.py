@@ -21,13 +21,13 @@ import psutil
 import pytest
 
 from tests.support.programs import program
+from tests.support.python_copy import copy_python
 from tests.support.site.kept_directory import kept_directory
 from tests.support.site.page import masked, on_screen
 from tests.support.waiting import wait_for
+from tools.package import INTERPRETER
 
-PACKAGES = (
-    "systemd,systemd-sysv,dbus,python3,python3-venv,ca-certificates,iproute2,curl,sudo,procps,clevis,tang,haproxy"
-)
+PACKAGES = "systemd,systemd-sysv,dbus,python3,ca-certificates,iproute2,curl,sudo,procps,clevis,tang,haproxy"
 PACKAGES += ",nftables,age,gpg,gpg-agent,needrestart"
 STEP_S_MAX = 1_800
 COMMANDS_S_MAX = 240
@@ -71,12 +71,14 @@ Typed = Sequence[tuple[str, str]]
 
 
 def debian_system(directory: Path) -> Path:
-    """Returns a minimal Debian 12 with `PACKAGES`, which no machine modifies."""
+    """Returns a minimal Debian 12 with `PACKAGES` and this Python, which no machine modifies."""
     with kept_directory("KEYCLUSTER_DEBIAN_ROOT", directory) as root:
         if not (root / "usr/sbin/needrestart").exists():
             mirror = os.environ.get("DEBIAN_MIRROR", "").split()
             command = [program("debootstrap"), "--variant=minbase", f"--include={PACKAGES}", "bookworm", root, *mirror]
             subprocess.run(["unshare", "--mount", *command], stdout=subprocess.DEVNULL, timeout=STEP_S_MAX, check=True)
+        if not (root / INTERPRETER.relative_to("/")).exists():
+            copy_python(root)
     return root
 
 

@@ -21,6 +21,7 @@ from tests.support.shown_output import check_shown_output
 from tests.support.site.machine import HOSTS, NETWORK, Machine, Typed
 from tests.support.site.page import PAGES, ROOT, SHARE, TOKEN, blocks, has_place, masked
 from tests.support.waiting import wait_for
+from tools.package import INTERPRETER
 
 HERE = Path(__file__).parent
 LINES_MAX = 60
@@ -39,7 +40,8 @@ rm -f /etc/hosts /etc/resolv.conf /etc/systemd/system/*.wants/{{tangd.socket,hap
 echo "127.0.0.1 localhost\n{NAMES}{NETWORK}.1 tang.example.net" > /etc/hosts
 {NEW_KEY} -subj /CN=company -keyout ca.key -out ca.crt
 cp ca.crt /usr/local/share/ca-certificates; update-ca-certificates
-echo '#!/bin/sh\nPYTHONPATH=/opt/tools exec python3 -m awscli "$@"' > /usr/local/bin/aws; chmod +x /usr/local/bin/aws
+echo '#!/bin/sh\nPYTHONPATH=/opt/tools exec {INTERPRETER} -m awscli "$@"' > /usr/local/bin/aws
+chmod +x /usr/local/bin/aws
 """
 """Every machine has the company's names and its CA, and the AWS CLI."""
 # In a container, systemd may be unable to raise the limit on locked memory, as the unit asks it to.

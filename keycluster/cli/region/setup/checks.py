@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import socket
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
@@ -15,7 +16,7 @@ from typing import Final
 
 import trio
 
-from keycluster.cli.common.installation import SYSTEM_PATH
+from keycluster.cli.common.installation import HOMES, SYSTEM_PATH, is_hidden_from_services
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.seal_check import check_with_seals
@@ -37,8 +38,6 @@ from keycluster.node.system.environment import open_bucket
 
 CONNECT_S_MAX: Final = 5.0
 LOOKUP_S_MAX: Final = 30.0
-_HOMES: Final = ("/home", "/root", "/run/user")
-_HIDDEN_BY_UNIT: Final = (*_HOMES, "/tmp", "/var/tmp")  # noqa: S108  # Only compared.
 _ABSOLUTE_PATH: Final = re.compile(r"""(?<![^\s"'=<>])/[^\s"';|&<>)]+""")
 _SECRET_NAME: Final = re.compile(r"(?:.*_)?(?:TOKEN|SECRET|SECRET_ID|PASSWORD|PASSPHRASE|PIN)", re.IGNORECASE)
 
@@ -50,7 +49,9 @@ def check_plan(
 
     Call it as the node's user.
     """
-    findings, files = [*trio.run(_check_reachability, plan), *(_check_sandbox(plan) if has_service else ())], {}
+    findings, files = [*trio.run(_check_reachability, plan)], {}
+    if has_service:
+        findings += [*_check_python(), *_check_sandbox(plan)]
     findings += _check_seal_settings(plan)
     try:
         for server in plan.seals.tang_servers.values():
@@ -105,6 +106,15 @@ def _staged(plan: Plan, files: dict[str, bytes], staging: Path) -> NodeConfig:
     return replace(plan.config, seal=SealConfig.of([staged(seal) for seal in plan.config.seal.each]))
 
 
+def _check_python() -> Iterator[Finding]:
+    """The unit runs this installation, but tools such as pyenv and uv keep their Pythons in a home directory."""
+    if hidden := next(filter(is_hidden_from_services, (sys.prefix, sys.base_prefix, sys.executable)), None):
+        yield Finding(
+            f"{hidden}: the service can't see home directories or temporary ones: install Keycluster and its Python "
+            "below /usr or /opt"
+        )
+
+
 def _check_sandbox(plan: Plan) -> Iterator[Finding]:
     """Finds files that this process can read but the service can't."""
     config, certificate = plan.config, plan.config.balancing.certificate
@@ -120,16 +130,14 @@ def _check_sandbox(plan: Plan) -> Iterator[Finding]:
                     yield Finding(f"seal {seal.name}: {program} isn't in the service's PATH")
     paths += [] if certificate is None else [certificate.certificate, certificate.private_key]
     for path in paths:
-        if isinstance(path, Path | str) and any(
-            Path(form).is_relative_to(hidden) for form in (path, os.path.realpath(path)) for hidden in _HIDDEN_BY_UNIT
-        ):
+        if isinstance(path, Path | str) and is_hidden_from_services(path):
             yield Finding(f"{path}: the service can't see home directories or temporary ones")
 
 
 def _paths_in(command: tuple[str, ...]) -> Iterator[Path]:
     """Yields the files that a command or its shell script names, except temporary ones that it may create itself."""
     for path in map(Path, _ABSOLUTE_PATH.findall(" ".join(command))):
-        if os.path.isfile(path) or any(map(path.is_relative_to, _HOMES)):
+        if os.path.isfile(path) or any(map(path.is_relative_to, HOMES)):
             yield path
 
 
