@@ -15,7 +15,7 @@ minio: .programs/bin/minio
 
 # python-pkcs11, and its source distribution for its own test suite.
 .programs/python-pkcs11/.installed: .programs/.installed
-	python3 -m venv $(@D) && $(@D)/bin/pip install --quiet python-pkcs11==0.10.1 pytest parameterized cryptography
+	$(PYTHON) -m venv $(@D) && $(@D)/bin/pip install --quiet python-pkcs11==0.10.1 pytest parameterized cryptography
 	$(@D)/bin/pip download --quiet --no-deps --no-binary python-pkcs11 --dest $(@D) python-pkcs11==0.10.1
 	@touch $@
 
@@ -45,8 +45,11 @@ PIP_INSTALL = $(PYTHON) -m venv --clear $(@D) && $(@D)/bin/pip install --quiet -
 	$(PIP_INSTALL) pyarrow==$* boto3
 	@touch $@
 
+# Tink has no wheel for Python 3.15.
 .programs/tink/.installed-%: | .programs/.installed
-	$(PIP_INSTALL) 'tink[awskms]==$*'
+	rm -rf $(@D)
+	micromamba create --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge python=3.14 pip
+	$(@D)/bin/pip install --quiet --disable-pip-version-check 'tink[awskms]==$*'
 	@touch $@
 
 .programs/seaweedfs/.installed-%: | .programs/.installed
@@ -64,7 +67,7 @@ PIP_INSTALL = $(PYTHON) -m venv --clear $(@D) && $(@D)/bin/pip install --quiet -
 	@touch $@
 
 # Ansible, which includes the amazon.aws collection, and Cloud Custodian.
-ANSIBLE_VERSION := 12.3.0
+ANSIBLE_VERSION := 15.1.0
 CUSTODIAN_VERSION := 0.9.53
 
 .PHONY: ansible custodian
@@ -73,15 +76,15 @@ ansible: .programs/ansible/.installed-$(ANSIBLE_VERSION)
 custodian: .programs/custodian/.installed-$(CUSTODIAN_VERSION)
 
 .programs/ansible/.installed-%: | .programs/.installed
-	$(PIP_INSTALL) --no-compile ansible==$* boto3==1.45.9
+	$(PIP_INSTALL) --no-compile ansible==$* boto3==1.45.15
 	@touch $@
 
 .programs/custodian/.installed-%: | .programs/.installed
 	$(PIP_INSTALL) c7n==$*
 	@touch $@
 
-# Spark, for the manual's SQL over audit files. Needs Java 17 or newer.
-PYSPARK_VERSION := 4.1.4
+# Spark, for the manual's SQL over audit files. Needs Java.
+PYSPARK_VERSION := 4.3.0
 
 .PHONY: pyspark
 programs: pyspark
@@ -91,32 +94,24 @@ pyspark: .programs/pyspark/.installed-$(PYSPARK_VERSION)
 	$(PIP_INSTALL) --no-compile pyspark==$*
 	@touch $@
 
-# Django and its servers, on the oldest supported Python and on that of the image.
-OLDEST_PYTHON_VERSION := 3.11
-NEWEST_PYTHON_VERSION := 3.13
+# Django and its servers. uWSGI links to libpython, which not every installation of Python has.
+DJANGO_VERSION := 6.1.4
 
-.PHONY: oldest_python newest_python
-programs: oldest_python newest_python
-oldest_python: .programs/oldest_python/.installed-$(OLDEST_PYTHON_VERSION)
-newest_python: .programs/newest_python/.installed-$(NEWEST_PYTHON_VERSION)
+.PHONY: django
+programs: django
+django: .programs/django/.installed-$(DJANGO_VERSION)
 
-define INSTALL_APP_SERVERS
-rm -rf $(@D)
-micromamba create --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge python=$* pip
-$(@D)/bin/pip install --quiet --no-compile --require-hashes --requirement runtime.lock
-$(@D)/bin/pip install --quiet --no-compile 'celery[redis]' django 'gunicorn[gevent]' packaging uwsgi
-@touch $@
-endef
-
-.programs/oldest_python/.installed-%: runtime.lock | .programs/.installed
-	$(INSTALL_APP_SERVERS)
-
-.programs/newest_python/.installed-%: runtime.lock | .programs/.installed
-	$(INSTALL_APP_SERVERS)
+.programs/django/.installed-%: runtime.lock | .programs/.installed
+	rm -rf $(@D)
+	micromamba create --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge \
+		python=$(file < .python-version) libpython pip
+	$(@D)/bin/pip install --quiet --no-compile --require-hashes --requirement runtime.lock
+	$(@D)/bin/pip install --quiet --no-compile 'celery[redis]' django==$* 'gunicorn[gevent]' packaging uwsgi
+	@touch $@
 
 # The console's browser tests need axe-core and an OpenID Connect provider. Needs npm.
 .programs/node_modules/.installed: .programs/.installed
-	npm install --silent --ignore-scripts --no-audit --no-fund --no-save --prefix .programs axe-core@4.14.1 oidc-provider@8.8.1
+	npm install --silent --ignore-scripts --no-audit --no-fund --no-save --prefix .programs axe-core@4.14.2 oidc-provider@9.17.0
 	@touch $@
 
 .programs/.installed: tests/integrations/programs.txt
@@ -125,7 +120,7 @@ endef
 	micromamba create --yes --prefix $(CURDIR)/.programs --override-channels --channel conda-forge --file $<
 	for version in 0.25.3 0.26.5; do micromamba create --yes --prefix $(CURDIR)/.programs/p11-kit-$$version \
 		--override-channels --channel conda-forge p11-kit=$$version || exit 1; done
-	python3 -m venv .programs/mpl && .programs/mpl/bin/pip install --quiet 'aws-encryption-sdk[MPL]==4.0.7' six
+	$(PYTHON) -m venv .programs/mpl && .programs/mpl/bin/pip install --quiet 'aws-encryption-sdk[MPL]==4.0.7' six
 	@touch $@
 
 # The programs that tests outside tests/integrations need. Each is unpacked from Debian's or Ubuntu's packages into its

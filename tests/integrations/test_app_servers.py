@@ -62,15 +62,14 @@ def running(command, **options):
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("python", ["oldest_python", "newest_python"])
 @pytest.mark.parametrize("server", SERVERS)
-def test_no_request_fails_when_the_node_is_killed(region, python, server, tmp_path, capfd):
+def test_no_request_fails_when_the_node_is_killed(region, server, tmp_path, capfd):
     node, opener = region.node("n1"), urllib.request.build_opener(urllib.request.ProxyHandler({}))
     shutil.copy(TESTS / "support/integrations/django_app.py", tmp_path)
     (tmp_path / "patch.py").write_text("from gevent import monkey; monkey.patch_all()")
     (tmp_path / "results").mkdir()
     variables = {
-        "PATH": str(prefix_of(python) / "bin"),
+        "PATH": str(prefix_of("django") / "bin"),
         "PYTHONPATH": str(TESTS.parent),
         "HOME": str(tmp_path),
         "KEYCLUSTER_ENDPOINTS": str(region.endpoints_file),

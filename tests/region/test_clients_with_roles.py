@@ -43,8 +43,8 @@ class Program:
     makes: str = ""
 
 
-def python(name: str, path: str = "") -> str:
-    return f"PYTHONPATH={path} '{sys.executable}' '{SOURCES / 'python' / name}'"
+def python(name: str, interpreter: str | Path = sys.executable) -> str:
+    return f"PYTHONPATH= '{interpreter}' '{SOURCES / 'python' / name}'"
 
 
 PROGRAMS = {
@@ -63,7 +63,7 @@ PROGRAMS = {
         ("Decrypt",),
         seal="sops encrypt --kms $KEY --input-type json --output-type json plain > sealed",
         open="sops decrypt --input-type json --output-type json sealed > opened",
-        install="GOBIN=$PWD/bin go install github.com/getsops/sops/v3/cmd/sops@v3.11.0",
+        install="GOBIN=$PWD/bin go install github.com/getsops/sops/v3/cmd/sops@v3.13.3",
         makes="bin/sops",
     ),
     "Vault's awskms seal": Program(
@@ -75,9 +75,11 @@ PROGRAMS = {
     "Tink": Program(
         ("Encrypt",),
         ("Decrypt",),
-        python("tink_seal.py", str(INSTALLED / "tink")),
-        install=f"'{sys.executable}' -m pip install --quiet --target tink 'tink[awskms]==1.16.1'",
-        makes="tink/tink",
+        python("tink_seal.py", INSTALLED / "tink/bin/python"),
+        # Tink has no wheel for Python 3.15.
+        install="rm -rf tink && micromamba create --yes --prefix $PWD/tink --override-channels --channel conda-forge"
+        " python=3.14 pip && tink/bin/pip install --quiet 'tink[awskms]==1.16.1'",
+        makes="tink/lib/python3.14/site-packages/tink",
     ),
 }
 

@@ -29,7 +29,8 @@ PROGRAMS = {
     "Go": ("go", "go build -o program .", "./program"),
     "Java": (
         "java",
-        "mvn --quiet dependency:copy-dependencies -DoutputDirectory=jars && javac -cp 'jars/*' Keys.java",
+        "mvn --quiet enforcer:enforce dependency:copy-dependencies -DoutputDirectory=jars"
+        " && javac -cp 'jars/*' Keys.java",
         "java -cp 'jars/*:.' Keys",
     ),
 }

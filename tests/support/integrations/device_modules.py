@@ -19,7 +19,8 @@ TPM_MODULE = Path("/usr/lib", sysconfig.get_config_var("MULTIARCH"), "libtpm2_pk
 def nss_device(folder: Path, *labels: str):
     folder.mkdir()
     module = folder / "nss_module.so"
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", module, Path(__file__).with_name("nss_module.c")], check=True)
+    source = Path(__file__).with_name("nss_module.c")
+    subprocess.run(["cc", "-std=c23", "-shared", "-fPIC", "-o", module, source], check=True)
     config = device_config(folder, module, {"NSS_PARAMETERS": f"configDir='sql:{folder}' dbTokenDescription={TOKEN}"})
     subprocess.run([program("certutil"), "-N", "-d", f"sql:{folder}", "-f", config.pin_file], check=True)
     put_keys(config, *labels)

@@ -83,7 +83,9 @@ def softhsm_variables(directory, version):
 def build_signer(directory):
     """Compiles signer.c, and returns the program."""
     source = Path(__file__).with_name("signer.c")
-    subprocess.run([program("cc"), "-O2", "-pthread", "-o", directory / "signer", source, "-ldl"], check=True)
+    subprocess.run(
+        [program("cc"), "-std=c23", "-O2", "-pthread", "-o", directory / "signer", source, "-ldl"], check=True
+    )
     return directory / "signer"
 
 
@@ -94,6 +96,8 @@ class Shell:
         self.directory = directory
         (directory / "bin").mkdir()
         (directory / "bin/keycluster").symlink_to(Path(sys.executable).with_name("keycluster"))
+        for name in ("java", "keytool", "jarsigner"):  # Debian's own JDK is older.
+            (directory / "bin" / name).symlink_to(program(name))
         (directory / "alice.toml").write_bytes(members.cluster.credentials("alice").read_bytes())
         (directory / "alice.password").write_text(f"{PASSWORD}\n")
         self.variables = {"PATH": f"{directory}/bin:/usr/bin:/bin:/usr/sbin", "HOME": str(directory), "LANG": "C.UTF-8"}

@@ -4,6 +4,7 @@
    last signature, so a response that reaches the wrong thread fails. With "fork", a child does the same with the
    parent's object handles. */
 
+#define _POSIX_C_SOURCE 200809L
 #include <dlfcn.h>
 #include <pthread.h>
 #include <stdio.h>
@@ -40,19 +41,19 @@ static double now(void) {
 
 static ulong log_in(const char *pin) {
     ulong slots[16], count = 16, session;
-    CALL(Initialize, NULL);
+    CALL(Initialize, 0);
     CALL(GetSlotList, 1, slots, &count);
     slot = slots[0];
-    CALL(OpenSession, slot, 6, NULL, NULL, &session);
+    CALL(OpenSession, slot, 6, 0, 0, &session);
     CALL(Login, session, 1, pin, strlen(pin));
     return session;
 }
 
 static void *sign(void *result) {
-    Field ecdsa = {0x1041, NULL, 0};
+    Field ecdsa = {0x1041, nullptr, 0};
     ulong session, length, count = 0, digest[4] = {(ulong)result};
     unsigned char signature[64];
-    CALL(OpenSession, slot, 4, NULL, NULL, &session);
+    CALL(OpenSession, slot, 4, 0, 0, &session);
     do {
         digest[1] = ++count, length = sizeof signature;
         CALL(SignInit, session, &ecdsa, private_key);
@@ -61,7 +62,7 @@ static void *sign(void *result) {
     CALL(VerifyInit, session, &ecdsa, public_key);
     CALL(Verify, session, digest, sizeof digest, signature, length);
     *(ulong *)result = count;
-    return NULL;
+    return nullptr;
 }
 
 int main(int argc, char **argv) {
@@ -69,7 +70,7 @@ int main(int argc, char **argv) {
     int count = atoi(argv[3]), status = 0;
     check("GetFunctionList", get_functions(&functions));
     ulong session = log_in(argv[2]), counts[count], total = 0;
-    Field generate = {0x1040, NULL, 0};
+    Field generate = {0x1040, nullptr, 0};
     Field public[] = {{0x1, "\1", 1}, {0x10A, "\1", 1}, {0x180, "\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07", 10}};
     Field private[] = {{0x1, "\1", 1}, {0x108, "\1", 1}, {0x2, "\1", 1}, {0x103, "\1", 1}};
     CALL(GenerateKeyPair, session, &generate, public, 3, private, 4, &public_key, &private_key);
@@ -79,10 +80,10 @@ int main(int argc, char **argv) {
     pthread_t threads[count];
     double start = now();
     end = start + atof(argv[4]);
-    for (int i = 0; i < count; i++) pthread_create(&threads[i], NULL, sign, &counts[i]);
-    for (int i = 0; i < count; i++) pthread_join(threads[i], NULL), total += counts[i];
+    for (int i = 0; i < count; i++) pthread_create(&threads[i], nullptr, sign, &counts[i]);
+    for (int i = 0; i < count; i++) pthread_join(threads[i], nullptr), total += counts[i];
     printf("%.0f\n", total / (now() - start));
     if (child > 0) waitpid(child, &status, 0);
-    CALL(Finalize, NULL);
+    CALL(Finalize, 0);
     return status != 0;
 }

@@ -33,7 +33,7 @@ def recorder(place: Path) -> Path:
     if compiler is None:
         pytest.skip("needs a C compiler, to record what a node asks of the kernel")
     library = place / "recorder.so"
-    subprocess.run([compiler, "-O1", "-shared", "-fPIC", "-pthread", "-o", library, SOURCE], check=True)
+    subprocess.run([compiler, "-std=c23", "-O1", "-shared", "-fPIC", "-pthread", "-o", library, SOURCE], check=True)
     return library
 
 

@@ -23,7 +23,9 @@ def build(folder: Path) -> Path:
     module = folder / "faulty_module.so"
     places = [f"-DINDEX_{name}={FUNCTIONS.index(name)}" for name in FAULTY]
     compiler = os.environ.get("CC", "cc")
-    subprocess.run([compiler, "-Wall", "-Werror", "-shared", "-fPIC", *places, "-o", module, SOURCE], check=True)
+    subprocess.run(
+        [compiler, "-std=c23", "-Wall", "-Werror", "-shared", "-fPIC", *places, "-o", module, SOURCE], check=True
+    )
     return module
 
 

@@ -52,7 +52,7 @@ static word fault(const char *name) {
     if (!strncmp(order, "crash", 5)) abort();
     if (!strncmp(order, "slow", 4)) return usleep(20000);
     if (!strncmp(order, "garble", 6)) return GARBLE;
-    if (strncmp(order, "hang", 4)) return strtoul(order, NULL, 0);
+    if (strncmp(order, "hang", 4)) return strtoul(order, nullptr, 0);
     path_of(path, "hit", "");
     int hit = open(path, O_WRONLY);
     dprintf(hit, "%d", getpid());
@@ -118,7 +118,7 @@ static word C_UnwrapKey(word session, word mechanism, word under, word wrapped, 
 
 word C_GetFunctionList(void **answer) {
     void *library = dlopen(getenv("MODULE"), RTLD_NOW);
-    word (*get)(void **) = library ? (word (*)(void **))dlsym(library, "C_GetFunctionList") : NULL;
+    word (*get)(void **) = library ? (word (*)(void **))dlsym(library, "C_GetFunctionList") : nullptr;
     if (!get || get((void **)&module)) return 5;
     list = *module;
     list.functions[INDEX_C_GetSlotList] = C_GetSlotList;
