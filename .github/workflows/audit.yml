@@ -28,6 +28,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install 'pip-audit==2.*'
       - run: pip-audit --strict --require-hashes --disable-pip --requirement ${{ matrix.lock }}

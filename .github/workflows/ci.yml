@@ -27,10 +27,12 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: | # Earlier releases run on the first, and the last is the default.
+            3.11
+            3.15
           cache: pip
           cache-dependency-path: requirements.lock
+      - uses: ./.github/actions/gcc
       - run: .ci/run
         env:
-          PYTHON: python3.11 # The oldest supported version.
           SHARD: ${{ matrix.shard }}/${{ strategy.job-total }}

@@ -38,7 +38,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # The lock file was resolved on Linux. With its hashes, pip would refuse a dependency that only this system has.
       - name: Install the package and the test tools, in the locked versions
         run: |
@@ -59,7 +59,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make demo
       - name: Run the README's quick start and the pytest fixtures
         run: .venv/bin/python -m pytest --no-skips --tier slow tests/region/test_laptop.py

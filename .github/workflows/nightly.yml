@@ -19,9 +19,10 @@ jobs:
   nightly:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
-    # The runbook's tests create namespaces and cgroups as root, and install Keycluster with the system's Python.
+    # The runbook's tests create namespaces and cgroups as root, and copy this Python to Debian 12 systems.
+    # Earlier releases run on Debian's own Python.
     container:
-      image: debian:12
+      image: python:3.15-bookworm
       options: --privileged --init --shm-size 2g --volume /tmp # The machines' overlay file systems can't be on another.
     env:
       DEBIAN_FRONTEND: noninteractive
@@ -33,8 +34,8 @@ jobs:
       - name: Install the tools that the tests use
         run: |
           apt-get update
-          apt-get install --yes build-essential ca-certificates curl default-jdk-headless git gnupg iproute2 jq maven \
-            bzip2 debootstrap haproxy libfaketime openssl procps python3-dev python3-venv systemd
+          apt-get install --yes build-essential ca-certificates curl git gnupg iproute2 jq maven \
+            bzip2 debootstrap haproxy libfaketime openssl procps python3 systemd
           git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
       - uses: actions/checkout@v5
         with:
@@ -42,15 +43,21 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: tests/region/sdks/*/go.sum
       - uses: actions/setup-node@v6
         with:
-          node-version: 20
-      - uses: mamba-org/setup-micromamba@v3
+          node-version: 26
+      - uses: actions/setup-java@v5
         with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
+          distribution: temurin
+          java-version: 25
+      - name: Install the current Maven with Debian's
+        run: |
+          mvn --quiet dependency:copy -Dartifact=org.apache.maven:apache-maven:3.10.3:tar.gz:bin -DoutputDirectory=/opt
+          tar --extract --directory /opt --file /opt/apache-maven-3.10.3-bin.tar.gz
+          echo /opt/apache-maven-3.10.3/bin >> "$GITHUB_PATH"
+      - uses: ./.github/actions/gcc
       - run: make test-nightly
 
   search:
@@ -63,12 +70,13 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: requirements.lock
       - uses: actions/setup-node@v6
         with:
-          node-version: 20
+          node-version: 26
+      - uses: ./.github/actions/gcc
       - run: make search
       - uses: actions/upload-artifact@v6
         if: failure()

@@ -39,17 +39,16 @@ jobs:
     needs: version
     strategy:
       matrix:
-        system: [debian12, debian13, ubuntu24.04]
+        system: [debian12, debian13]
         architecture: [amd64, arm64]
         include:
-          - {system: debian12, image: "debian:12"}
-          - {system: debian13, image: "debian:13"}
-          - {system: ubuntu24.04, image: "ubuntu:24.04"}
+          - {system: debian12, image: "python:3.15-bookworm"}
+          - {system: debian13, image: "python:3.15-trixie"}
           - {architecture: amd64, runner: ubuntu-24.04}
           - {architecture: arm64, runner: ubuntu-24.04-arm}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
-    container: ${{ matrix.image }} # The Debian package runs with the system's Python and C library.
+    container: ${{ matrix.image }} # The Debian package needs this C library, and Python in /usr/local.
     env:
       DEBIAN_FRONTEND: noninteractive
       LANG: C.UTF-8
@@ -57,7 +56,7 @@ jobs:
       - name: Install the build tools
         run: |
           apt-get update
-          apt-get install --yes build-essential ca-certificates git python3-dev python3-venv
+          apt-get install --yes build-essential ca-certificates git
           git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
       - uses: actions/checkout@v5
         with:
@@ -70,13 +69,13 @@ jobs:
         run: |
           apt-get install --yes ./dist/release/*.deb
           keycluster --version
-      # Another Python or zlib may pack the same sources differently.
+      # Another compiler or zlib gives other files of the same names. Debian 12's compiled wheel fits later C libraries.
       - name: Leave the files that fit every system to Debian 12's build
         id: trim
         if: matrix.system != 'debian12'
         run: |
           cd dist/release
-          rm -- *-any.whl *.tar.gz *.tgz
+          rm -- *.whl *.tar.gz *.tgz
           sha256sum keycluster* > SHA256SUMS
       - uses: actions/upload-artifact@v6
         with:
@@ -159,7 +158,7 @@ jobs:
     needs: [version, draft]
     strategy:
       matrix:
-        system: [debian12, debian13, ubuntu24.04]
+        system: [debian12, debian13]
         architecture: [amd64, arm64]
     runs-on: ubuntu-24.04
     timeout-minutes: 10

@@ -21,7 +21,7 @@ jobs:
     timeout-minutes: 180
     # The tests are written for Debian's packages. Some create namespaces and cgroups, as root.
     container:
-      image: debian:12
+      image: python:3.15-bookworm
       options: --privileged --init --shm-size 2g --volume /tmp # The machines' overlay file systems can't be on another.
     env:
       DEBIAN_FRONTEND: noninteractive
@@ -33,7 +33,7 @@ jobs:
       - name: Install the build tools
         run: |
           apt-get update
-          apt-get install --yes build-essential bzip2 ca-certificates curl git iproute2 procps python3-dev python3-venv
+          apt-get install --yes build-essential bzip2 ca-certificates curl git iproute2 procps python3
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # Some tests run earlier releases, which they take from the history.
@@ -48,10 +48,14 @@ jobs:
           git -C /opt/pkcs11test checkout 2cbe462c62bacf537b9a9a427a1c053d8c2e4760
           make -C /opt/pkcs11test --jobs 4
           install /opt/pkcs11test/pkcs11test /usr/local/bin
-      - uses: mamba-org/setup-micromamba@v3
+      - uses: actions/setup-java@v5
         with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
+          distribution: temurin
+          java-version: 25
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - uses: ./.github/actions/gcc
       - run: make softhsm test-integrations TEST_OPTIONS=--no-skips
 
   newest:
@@ -72,4 +76,5 @@ jobs:
           .venv/bin/python -m pip install --upgrade --upgrade-strategy eager --editable '.[dev]'
           .venv/bin/python -m pip list
           touch .venv/.installed # Otherwise make installs the locked versions.
+      - uses: ./.github/actions/gcc
       - run: make softhsm test

@@ -64,8 +64,10 @@ def test_a_file_that_differs_between_the_architectures_stops_the_release(tmp_pat
 
 
 def test_further_systems_contribute_only_their_own_files(tmp_path):
-    own = dict.fromkeys(["keycluster-cp313.whl", "keycluster_1.cdx.json", "keycluster_1.deb"], "own")
-    common = dict.fromkeys(["keycluster-any.whl", "keycluster.tar.gz", "keycluster.tgz"], "common")
+    own = dict.fromkeys(["keycluster_1.cdx.json", "keycluster_1.deb"], "own")
+    common = dict.fromkeys(
+        ["keycluster-any.whl", "keycluster-cp315.whl", "keycluster.tar.gz", "keycluster.tgz"], "common"
+    )
     add_build(tmp_path, "release", own | common)
     (tmp_path / "builds").rename(tmp_path / "dist")
     assert run_release_step("packages", "trim", tmp_path).returncode == 0

@@ -1,7 +1,7 @@
 """Builds and runs deploy/Containerfile with buildah in chroot isolation, which needs no container engine or registry.
 
-Debian systems from debootstrap stand in for the two official Python images, under their names. Everything runs in a
-private mount namespace, with its own image store. It needs root.
+Debian systems from debootstrap, with a copy of this Python, stand in for the two official Python images, under their
+names. Everything runs in a private mount namespace, with its own image store. It needs root.
 """
 
 import json
@@ -17,9 +17,10 @@ import psutil
 
 from tests.support.paths import TESTS
 from tests.support.programs import program
+from tests.support.python_copy import copy_python
 
-BUILD_IMAGE = "docker.io/library/python:3.13-trixie"
-BASE_IMAGE = "docker.io/library/python:3.13-slim-trixie"
+BUILD_IMAGE = "docker.io/library/python:3.15-trixie"
+BASE_IMAGE = "docker.io/library/python:3.15-slim-trixie"
 IMAGE = "localhost/keycluster"
 STEP_S_MAX = 2_400
 STOP_S_MAX = 60
@@ -57,10 +58,11 @@ class ImageStore:
     def _create_base_images(self) -> None:
         root = self._directory / "debian"
         mirror = os.environ.get("DEBIAN_MIRROR", "").split()
-        packages = "--include=python3,python3-venv,python-is-python3,ca-certificates"
+        packages = "--include=python3,ca-certificates"  # Debian's Python brings the C libraries that the copy may need.
         _run(_isolated(program("debootstrap"), "--variant=minbase", packages, "trixie", root, *mirror))
+        copy_python(root, "python", "python3")
         self._commit(root, BASE_IMAGE, {})
-        install = "apt-get update && apt-get install --yes --no-install-recommends make gcc libc6-dev python3-dev"
+        install = "apt-get update && apt-get install --yes --no-install-recommends make gcc libc6-dev"
         _run(_isolated(program("chroot"), root, "sh", "-c", install))
         # The build stage reaches the package index in the same way as this machine.
         settings = {name: os.environ[name] for name in ("PIP_INDEX_URL", "PIP_DEFAULT_TIMEOUT") if name in os.environ}
