@@ -94,7 +94,7 @@ pyspark: .programs/pyspark/.installed-$(PYSPARK_VERSION)
 	$(PIP_INSTALL) --no-compile pyspark==$*
 	@touch $@
 
-# Django and its servers. uWSGI links to libpython, which not every installation of Python has.
+# Django and its servers. pyuwsgi is uWSGI as an extension module, so it needs no libpython, which some Pythons lack.
 DJANGO_VERSION := 6.1.4
 
 .PHONY: django
@@ -102,11 +102,8 @@ programs: django
 django: .programs/django/.installed-$(DJANGO_VERSION)
 
 .programs/django/.installed-%: runtime.lock | .programs/.installed
-	rm -rf $(@D)
-	micromamba create --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge \
-		python=$(file < .python-version) libpython pip
-	$(@D)/bin/pip install --quiet --no-compile --require-hashes --requirement runtime.lock
-	$(@D)/bin/pip install --quiet --no-compile 'celery[redis]' django==$* 'gunicorn[gevent]' packaging uwsgi
+	$(PIP_INSTALL) --no-compile --require-hashes --requirement runtime.lock
+	$(@D)/bin/pip install --quiet --no-compile 'celery[redis]' django==$* 'gunicorn[gevent]' packaging pyuwsgi
 	@touch $@
 
 # The console's browser tests need axe-core and an OpenID Connect provider. Needs npm.
