@@ -169,8 +169,11 @@ class AuditRecorder:
             record = _failed(record, answer.error, details)
         # A failed read has shown nothing, and its account may not exist.
         is_copied = answer.error is None and account != auditor.account
-        resources = {arn: audience for arn, audience in details.resources.items() if account_of(arn) == account}
-        self._put_all(record, resources if answer.error is None else {}, (account,) if is_copied else ())
+        arns = [arn for arn in details.resources if account_of(arn) == account] if answer.error is None else []
+        record = _listing(record, arns, auditor.account, record.denial)
+        self._put(replace(record, shared_number=record.number) if is_copied else record, auditor.account)
+        if is_copied:  # A search of all accounts has the same filters in each, and they name other tenants.
+            self._put(tenants_copy(replace(record, parameters=()), account, self._next(account)), auditor.account)
 
     def note_denied_token(self, answer: CallResult, origin: RequestOrigin) -> bool:
         """Records, for a role's owner, that the holder of a valid identity token was denied. Returns whether it did.

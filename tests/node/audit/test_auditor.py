@@ -8,7 +8,7 @@ import structlog
 from keycluster.cluster.authorisation.scopes import AUDITED_READS
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.audit.write_log import WRITE_EVENT
-from tests.support.node.audit.audited_node import GUEST, OWNER, THIRD, audited_node
+from tests.support.node.audit.audited_node import GUEST, OWNER, THIRD, arns, audited_node
 from tests.support.node.audit.calls import CALLS, Scene
 from tests.support.policy_region import allow, policy
 
@@ -73,6 +73,15 @@ def test_an_operators_audit_leaves_no_permission_behind(node):
     key = node.ask(node.root(GUEST), "CreateKey", Policy=policy(allow("kms:*", GUEST), allow("kms:Sign", OWNER)))
     node.ask(node.operator, f"{GUEST}/DescribeKey", KeyId=key["KeyMetadata"]["Arn"])
     assert node.call(node.operator, "DescribeKey", KeyId=key["KeyMetadata"]["Arn"]).code == DENIED
+
+
+def test_an_accounts_copy_does_not_show_whom_the_auditor_looks_for(node):
+    auditor = scoped(node, "audit")
+    records = node.call(auditor, f"{OWNER}/LookupEvents", Principal=f"arn:aws:iam::{GUEST}:role/payroll").records
+    assert GUEST in records[THIRD]["requestParameters"]["principal"]
+    assert GUEST not in json.dumps(records[OWNER])
+    key = node.key()
+    assert arns(node.call(auditor, f"{OWNER}/DescribeKey", KeyId=key).records[OWNER]) == [key]
 
 
 def test_a_leaked_keys_grants_are_found_and_revoked_with_those_made_through_them(node):
