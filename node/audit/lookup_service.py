@@ -152,6 +152,8 @@ class TrailLookup:
         """The earliest start of the next report, by account and kind. It outlasts a replaced or evicted report."""
         self._busy_until: dict[_ReportName, float] = {}
         """The end of the sum of pauses, by `_budget_of`."""
+        self._computing: set[_ReportName] = set()
+        """The `_budget_of` each running report. One at a time, or two accounts' months could fill the queue."""
         self._report_slots = trio.Semaphore(limits.reports)
 
     async def ask(self, question: bytes) -> bytes:
@@ -268,7 +270,7 @@ class TrailLookup:
         if isinstance(question, CountUsage) and own_files_only:
             known = (gaps.own_files_only(self._config.node), *question.completeness.gaps)
             question = replace(question, completeness=Completeness(gaps=known))
-        name, days = _name_of(question), _days_of(question)
+        name, days, budget = _name_of(question), _days_of(question), _budget_of(question)
         report = self._reports[name] = self._reports.pop(name, _Report(days))  # Now the most recently used.
 
         # Start a computation if one is due. A later page of a report starts none, so that its pages fit together.
@@ -277,10 +279,13 @@ class TrailLookup:
         if report.days != days:
             report.yields_until = now + FRESH_S_MIN
         starts_at = max(self._paused_until.get(name, now), report.yields_until if report.days == days else now)
-        starts_at = max(starts_at, self._busy_until.get(_budget_of(question), now) - BURST_S)
-        if may_refresh and report.running is None and now >= starts_at:
-            if sum(other.running is not None for other in self._reports.values()) >= REPORTS_WAITING_MAX:
+        starts_at = max(starts_at, self._busy_until.get(budget, now) - BURST_S)
+        is_due = may_refresh and report.running is None and now >= starts_at
+        is_deferred = is_due and budget in self._computing
+        if is_due and not is_deferred:
+            if len(self._computing) >= REPORTS_WAITING_MAX:
                 raise ThrottlingException("Too many audit reports are waiting at this node.")
+            self._computing.add(budget)
             if report.days != days:
                 report = self._reports[name] = _Report(days)
             report.running, report.progress = trio.Event(), Progress(0, 0)
@@ -292,13 +297,14 @@ class TrailLookup:
 
         # An account has one cached verification. If that is of other days, neither its result nor its failure applies.
         is_asked_for = report.days == days
-        if report.failure is not None and report.running is None and is_asked_for:
+        is_running = report.running is not None or is_deferred
+        if report.failure is not None and not is_running and is_asked_for:
             raise _error_of(report.failure)
         progress = report.progress if is_asked_for else Progress(0, 0)
         status = ReportStatus(
             node=self._config.node,
             computed_at=report.computed_at if is_asked_for else None,
-            is_running=report.running is not None or report.computed_at is None or not is_asked_for,
+            is_running=is_running or report.computed_at is None or not is_asked_for,
             files_read=progress.files_read,
             files_total=progress.files_total,
             own_files_only=own_files_only,
@@ -326,6 +332,7 @@ class TrailLookup:
             report.size = _ENTRY_BYTES + sum(map(len, report.parts.values()))
             self._evict()
         finally:
+            self._computing.remove(_budget_of(question))
             running, report.running = report.running, None
             if running is not None:
                 running.set()

@@ -1,6 +1,7 @@
 """The node's side of trail lookups, with scripted helper processes: fairness, failures and the report cache."""
 
 from contextlib import asynccontextmanager
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -166,3 +167,31 @@ async def test_other_months_shorten_no_pause_except_the_auditors(autojump_clock)
             await ask(messages.CountUsage("a", 0.0, (), may_refresh=True, only_month=month, is_audit=is_audit))
             await trio.sleep(101)
             assert len(helpers.accounts) == count
+
+
+async def test_two_accounts_cannot_fill_the_queue_of_reports(autojump_clock):
+    async with running() as (helpers, ask):
+        helpers.seconds = 100
+        for account, month, by_owner, no_summaries in product("ab", range(1, 13), (False, True), (False, True)):
+            fields = {"only_month": f"{month:02}", "by_owner": by_owner, "no_summaries": no_summaries}
+            await ask(messages.CountUsage(account, 0.0, (), may_refresh=True, **fields))
+        await ask(messages.CountUsage("c", 0.0, (), may_refresh=True))
+        await trio.sleep(1_000)
+    assert "c" in helpers.accounts
+
+
+async def test_a_stale_report_that_waits_for_another_month_counts_as_running(autojump_clock):
+    async def status(month, now):
+        answer = await ask(messages.CountUsage("a", now, (), may_refresh=True, only_month=month))
+        found = msgspec.msgpack.decode(answer, type=ReportParts).status
+        return found.computed_at, found.is_running
+
+    async with running() as (helpers, ask):
+        await status("01", 1.0)
+        await trio.sleep(FRESH_S_MIN)
+        helpers.seconds = 5
+        await status("02", 2.0)
+        assert await status("01", 3.0) == (1.0, True)
+        helpers.seconds = 0
+        await trio.sleep(5)
+        assert (await status("01", 4.0))[1] is False
