@@ -42,7 +42,9 @@ def check_auditor(access_key: AccessKeyRecord | None, name: str) -> None:
 
 def check_auditable(state: StateReader, account: AccountId) -> None:
     """Otherwise a mistyped id would give an empty result, which passes for an all-clear."""
-    if region_version(state) >= features.ACCOUNTS.since and not is_account(state, account):
+    if region_version(state) < features.AUDIT_SCOPE.since:  # The region has no register of its accounts yet.
+        raise AccessDeniedException(f"Reading another account needs region version {features.AUDIT_SCOPE.since}")
+    if not is_account(state, account):
         raise NotFoundException(f"There is no account {account}")
 
 
