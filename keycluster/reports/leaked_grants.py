@@ -26,8 +26,8 @@ class LeakedGrants:
     @property
     def doubts(self) -> tuple[str, ...]:
         text = (
-            f"{self.unknown:,} other grants have an unknown origin, because they, or the grants that allowed them, are "
-            "from before region version 7. `keycluster audit query --all-accounts --operation CreateGrant` finds those "
+            f"{self.unknown:,} other grants have an unknown origin: it is from before region version 7, or is a long "
+            "chain of sessions or grants. `keycluster audit query --all-accounts --operation CreateGrant` finds those "
             "that the trail has."
         )
         return (text,) if self.unknown else ()

@@ -35,6 +35,7 @@ class SessionOrigin(Record, frozen=True):
     holder: str = ""  # The caller whose quota the session uses.
     started_by: str = ""  # For display: a user's ARN, another account's number, or a token's issuer and subject.
     access_key_id: str = ""  # For display: the long-term access key that started the chain, if it is the account's.
+    lacks_sessions: Annotated[bool, Since(7)] = False  # Whether the chain had sessions that `sources` has dropped.
 
 
 class AccessKeyRecord(Record, frozen=True):

@@ -25,6 +25,7 @@ from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import fold
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, Footprint, SentBy, no_details, read, write
+from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX
 from keycluster.cluster.schema.operation import KeyStates, kms_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, encode_record, load
 from keycluster.cluster.schema.requests import principal_row
@@ -43,6 +44,7 @@ CONTEXT_CHARACTERS_MAX: Final = 384
 GRANTS_PAGE_DEFAULT, GRANTS_PAGE_MAX = 50, 100
 GRANT_ID_BYTES: Final = 32
 UNKNOWN_ORIGIN: Final = "?"
+UNKNOWN_SESSIONS: Final = "?sessions"
 ORIGIN_MAX: Final = 64
 _NAMED_LABEL: Final = b"keycluster/named-grant/1"
 
@@ -163,7 +165,13 @@ class GrantRecord(Record, frozen=True):
     retiring: GrantPrincipal | None = None
     origin: Annotated[tuple[str, ...], Since(7)] = ()
     """The ids of the access key that made it, of those that its session came from, and the origin of the grant that
-    allowed it. It has `UNKNOWN_ORIGIN` if some are missing. Empty before version 7."""
+    allowed it. It has `UNKNOWN_SESSIONS` if temporary ones are missing, and `UNKNOWN_ORIGIN` if any others may be.
+    Empty before version 7."""
+
+    def may_lack(self, access_key_id: str) -> bool:
+        """Whether the grant may have come from the access key, although its origin doesn't say so."""
+        is_session = access_key_id.startswith(SESSION_KEY_PREFIX)
+        return not self.origin or UNKNOWN_ORIGIN in self.origin or (is_session and UNKNOWN_SESSIONS in self.origin)
 
     @property
     def counts(self) -> bool:

@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, SessionOrigin, WebIdentity, load_access_key
 from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX, RoleRecord
 from keycluster.cluster.schema.iam.issuers import issuer_name
@@ -34,12 +35,15 @@ def origin_of_access_key(transition: Transition, role: RoleRecord, caller: Acces
             "credentials. Assume the role with the credentials that started the chain."
         )
     if caller.account != role.account:
-        return SessionOrigin(transition.index, sources, holder=caller.account, started_by=caller.account)
-    if not caller.expires:
-        return SessionOrigin(transition.index, sources, caller.identity, caller.principal, caller.access_key_id)
-    if caller.origin is None or not caller.origin.holder:  # The caller is a session from before version 3.
-        return SessionOrigin(transition.index, sources, f"sessions of {caller.identity}", caller.principal)
-    return replace(caller.origin, index=transition.index, sources=sources)
+        origin = SessionOrigin(transition.index, sources, holder=caller.account, started_by=caller.account)
+    elif not caller.expires:
+        origin = SessionOrigin(transition.index, sources, caller.identity, caller.principal, caller.access_key_id)
+    elif caller.origin is None or not caller.origin.holder:  # The caller is a session from before version 3.
+        origin = SessionOrigin(transition.index, sources, f"sessions of {caller.identity}", caller.principal)
+    else:
+        origin = replace(caller.origin, index=transition.index, sources=sources)
+    lacks = caller.origin is not None and (caller.origin.lacks_sessions or inherited != caller.origin.sources)
+    return replace(origin, lacks_sessions=lacks and transition.version >= features.GRANT_ORIGINS.since)
 
 
 def origin_of_session_token(transition: Transition, caller: AccessKeyRecord) -> SessionOrigin:

@@ -36,6 +36,7 @@ from keycluster.cluster.schema.keys.grants import (
     ORIGIN_MAX,
     RETIRE_GRANT,
     UNKNOWN_ORIGIN,
+    UNKNOWN_SESSIONS,
     CreateGrant,
     GrantConstraints,
     GranteeRecord,
@@ -113,12 +114,15 @@ def _origin(transition: Transition, key: KeyRecord) -> tuple[str, ...]:
     )
     parent = load_grant(transition.state, key.key_id, bytes.fromhex(transition.grant)) if transition.grant else None
     inherited = () if parent is None else parent.origin or (UNKNOWN_ORIGIN,)
-    origin = tuple(dict.fromkeys((transition.caller.access_key_id, *sources, *inherited)))
+    session = transition.access_key.origin
+    expired = (UNKNOWN_SESSIONS,) if session is not None and session.lacks_sessions else ()
+    origin = tuple(dict.fromkeys((transition.caller.access_key_id, *sources, *expired, *inherited)))
     if len(origin) <= ORIGIN_MAX:
         return origin
     # A service may renew its grant through the previous one for years, each time from a new session.
     long_term_first = sorted(origin, key=lambda one: one.startswith(SESSION_KEY_PREFIX))
-    return tuple(dict.fromkeys((UNKNOWN_ORIGIN, *long_term_first)))[:ORIGIN_MAX]
+    unknown = UNKNOWN_SESSIONS if long_term_first[ORIGIN_MAX - 1].startswith(SESSION_KEY_PREFIX) else UNKNOWN_ORIGIN
+    return tuple(dict.fromkeys((unknown, *long_term_first)))[:ORIGIN_MAX]
 
 
 def revoke_grant(transition: Transition, body: RevokeGrant) -> operations.RevokeGrantResponse:

@@ -9,7 +9,7 @@ import trio
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.schema.keys.grant_origins import RevokeGrantsMadeBy
-from keycluster.cluster.schema.keys.grants import UNKNOWN_ORIGIN, GrantRecord, operation_names
+from keycluster.cluster.schema.keys.grants import GrantRecord, operation_names
 from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
 from keycluster.cluster.types import SECOND
@@ -30,7 +30,7 @@ async def list_grants_made_by(node: OperatorContext, call: OperatorCall) -> msgs
             if call.request.access_key_id in grant.origin:
                 found.append(_entry(node, grant, is_detailed=call.caller.scope != Scope.DAILY))
             else:
-                unknown += not grant.origin or UNKNOWN_ORIGIN in grant.origin
+                unknown += grant.may_lack(call.request.access_key_id)
         if after is None or len(found) >= PAGE_GRANTS:
             break
         await trio.lowlevel.checkpoint()

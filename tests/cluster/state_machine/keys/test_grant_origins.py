@@ -1,12 +1,15 @@
 """A grant whose origin isn't wholly known never passes for one that is clear."""
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
+from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from keycluster.cluster.schema.iam.sessions import GetSessionToken
 from keycluster.cluster.schema.keys.grants import ORIGIN_MAX, UNKNOWN_ORIGIN, CreateGrant, RevokeGrant, load_grant
 from keycluster.cluster.wire.operations import CreateGrantResponse
 from tests.support.context_on_memory import OTHER_ACCOUNT
 from tests.support.identity_machine import IdentityMachine
 from tests.support.key_machine import OPERATOR_KEY, OTHER_KEY, bytes_of
+from tests.support.policy_region import allow, policy
+from tests.support.session_machine import SessionMachine
 
 
 def grant(machine, key, caller, name=None):
@@ -47,4 +50,21 @@ def test_a_long_chain_keeps_its_long_term_access_keys():
         parent, latest = latest, grant(machine, key, machine.caller_with(session))
         machine.ok(RevokeGrant(key, parent.grant_id.hex()))
     assert len(latest.origin) == ORIGIN_MAX
-    assert {OPERATOR_KEY, OTHER_KEY, UNKNOWN_ORIGIN, session.access_key_id} <= set(latest.origin)
+    assert {OPERATOR_KEY, OTHER_KEY, session.access_key_id} <= set(latest.origin)
+    assert (latest.may_lack("ASIAOTHER"), latest.may_lack("AKIAOTHER")) == (True, False)
+
+
+def test_a_chain_of_sessions_that_has_lost_an_expired_one_is_not_clear_of_any_session():
+    machine = SessionMachine()
+    key = machine.create_key().key_id
+    machine.ok(PutRolePolicy("a", "p", policy(allow("kms:*"))))
+    leaked = machine.assume("a", machine.alice)
+    machine.pass_time(600)
+    second = machine.assume("a", leaked)
+    machine.pass_time(600)
+    third = machine.assume("a", second)
+    whole, partial = (grant(machine, key, machine.caller_with(one)) for one in (second, machine.assume("a", third)))
+    assert leaked.access_key_id in whole.origin
+    assert leaked.access_key_id not in partial.origin
+    assert (whole.may_lack(leaked.access_key_id), partial.may_lack(leaked.access_key_id)) == (False, True)
+    assert not partial.may_lack(OTHER_KEY)
