@@ -1111,11 +1111,16 @@ class Operations(Calls):
         return await self._call(_LIST_GRANTS_MADE_BY, request, timeout)
 
     async def revoke_grants_made_by(
-        self, *, access_key_id: str, key_id: str, grant_ids: Sequence[str], timeout: float | None = None
+        self,
+        *,
+        access_key_id: str,
+        key_id: str | None = None,
+        grant_ids: Sequence[str] | None = None,
+        timeout: float | None = None,
     ) -> admin.RevokeGrantsMadeByResponse:
-        """Revokes grants on one key that ListGrantsMadeBy has found, whatever the key's policy."""
+        """Revokes grants on one key that ListGrantsMadeBy has found. Call it first without any, to end delegation."""
         request = admin.RevokeGrantsMadeByRequest(
-            access_key_id=access_key_id, key_id=key_id, grant_ids=listed(grant_ids)
+            access_key_id=access_key_id, key_id=key_id, grant_ids=members(grant_ids)
         )
         return await self._call(_REVOKE_GRANTS_MADE_BY, request, timeout)
 

@@ -1087,9 +1087,14 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def revoke_grants_made_by(
-        self, *, access_key_id: str, key_id: str, grant_ids: Sequence[str], timeout: float | None = None
+        self,
+        *,
+        access_key_id: str,
+        key_id: str | None = None,
+        grant_ids: Sequence[str] | None = None,
+        timeout: float | None = None,
     ) -> admin.RevokeGrantsMadeByResponse:
-        """Revokes grants on one key that ListGrantsMadeBy has found, whatever the key's policy."""
+        """Revokes grants on one key that ListGrantsMadeBy has found. Call it first without any, to end delegation."""
         return self._run(
             lambda client: client.revoke_grants_made_by(
                 access_key_id=access_key_id, key_id=key_id, grant_ids=grant_ids, timeout=timeout

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import batched, groupby
 
 from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire.admin import REVOKED_GRANTS_MAX, FoundGrant
@@ -46,22 +46,17 @@ async def find_grants(
 
 
 async def revoke_grants(client: RegionOperations, access_key_id: str, progress: Progress) -> LeakedGrants:
-    """Returns the revoked grants. It searches again until it finds none: a grantee may delegate in the meantime."""
-    revoked = LeakedGrants()
-    while (found := await find_grants(client, access_key_id, progress)).grants:
-        for arn, of_key in groupby(found.grants, key=lambda grant: grant.key_arn):
-            grants = list(of_key)
-            for start in range(0, len(grants), REVOKED_GRANTS_MAX):
-                batch = grants[start : start + REVOKED_GRANTS_MAX]
-                await client.revoke_grants_made_by(
-                    access_key_id=access_key_id,
-                    key_id=arn.rpartition("/")[2],
-                    grant_ids=[grant.grant_id for grant in batch],
-                )
-                revoked.grants += batch
-                progress(f"Revoked {len(revoked.grants):,} grants")
-    revoked.unknown = found.unknown
-    return revoked
+    """Returns the revoked grants."""
+    await client.revoke_grants_made_by(access_key_id=access_key_id)  # From now on, no grantee can derive another.
+    found, done = await find_grants(client, access_key_id, progress), 0
+    for arn, of_key in groupby(found.grants, key=lambda grant: grant.key_arn):
+        for batch in batched((grant.grant_id for grant in of_key), REVOKED_GRANTS_MAX):
+            await client.revoke_grants_made_by(
+                access_key_id=access_key_id, key_id=arn.rpartition("/")[2], grant_ids=batch
+            )
+            done += len(batch)
+            progress(f"Revoked {done:,} grants")
+    return found
 
 
 async def revocation_impact(client: RegionOperations, access_key_id: str) -> Impact:

@@ -45,6 +45,8 @@ class RegionRecord(Record, frozen=True):
     abandoned: Annotated[TimelineFork | None, Since(5)] = None
     """The timeline that the latest recovery left, with the last index that the region has or has warned of."""
     has_guardrail: Annotated[bool, Since(7)] = False  # Whether the guardrail's row exists.
+    revoked_origins: Annotated[tuple[tuple[str, ClusterTime], ...], Since(7)] = ()
+    """The access keys of the latest RevokeGrantsMadeBy, with its time. Their grants until then allow no CreateGrant."""
 
 
 def load_region(state: StateReader) -> RegionRecord | None:

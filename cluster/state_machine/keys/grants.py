@@ -72,6 +72,7 @@ from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire import operations
 from keycluster.cluster.wire.errors import (
     DRY_RUN_SUCCEEDED,
+    AccessDeniedException,
     DryRunOperationException,
     InvalidGrantIdException,
     LimitExceededException,
@@ -95,16 +96,26 @@ def create_grant(transition: Transition, body: CreateGrant) -> operations.Create
     check_new_grant(body)
     key = transition.key(body.key)
     _check_operations(key, body)
+    parent = _parent(transition, key)
     new = _new_grant(transition, key, body)
     known = load_grant(transition.state, key.key_id, new.grant_id)
     if known is None:
-        _add(transition, replace(new, origin=_origin(transition, key)))
+        _add(transition, replace(new, origin=_origin(transition, parent)))
     _end_dry_run(body)
     token = make_grant_token(NamedGrant(key.account, key.key_id, new.grant_id), body.drawn[:RANDOM_BYTES])
     return operations.CreateGrantResponse(grant_token=token, grant_id=new.grant_id.hex())
 
 
-def _origin(transition: Transition, key: KeyRecord) -> tuple[str, ...]:
+def _parent(transition: Transition, key: KeyRecord) -> GrantRecord | None:
+    """Returns the grant that allowed the command, if any. Raises AccessDeniedException if it is being revoked."""
+    parent = load_grant(transition.state, key.key_id, bytes.fromhex(transition.grant)) if transition.grant else None
+    for access_key_id, revoked in transition.region.revoked_origins:
+        if parent is not None and access_key_id in parent.origin and parent.created <= revoked:
+            raise AccessDeniedException(f"Grant {transition.grant} allows this call, but an operator is revoking it")
+    return parent
+
+
+def _origin(transition: Transition, parent: GrantRecord | None) -> tuple[str, ...]:
     """Returns `GrantRecord.origin` for the caller's new grant."""
     if transition.version < features.GRANT_ORIGINS.since or transition.access_key is None:
         return ()
@@ -112,7 +123,6 @@ def _origin(transition: Transition, key: KeyRecord) -> tuple[str, ...]:
     sources = (
         one for one in sources_of(transition.access_key) if not UNIQUE_ID_PATTERN.fullmatch(one) and "/" not in one
     )
-    parent = load_grant(transition.state, key.key_id, bytes.fromhex(transition.grant)) if transition.grant else None
     inherited = () if parent is None else parent.origin or (UNKNOWN_ORIGIN,)
     session = transition.access_key.origin
     expired = (UNKNOWN_SESSIONS,) if session is not None and session.lacks_sessions else ()

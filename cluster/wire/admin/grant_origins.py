@@ -37,9 +37,12 @@ class ListGrantsMadeByResponse(Shape, frozen=True, kw_only=True):
 
 class RevokeGrantsMadeByRequest(Shape, frozen=True, kw_only=True):
     access_key_id: AccessKeyIdText
-    key_id: Annotated[str, Length(1, 64)]
+    key_id: Annotated[str, Length(1, 64)] | None = None
     """The key's id, in any account."""
-    grant_ids: Annotated[tuple[Annotated[str, Pattern(r"^[0-9a-f]{64}$")], ...], Length(1, REVOKED_GRANTS_MAX)]
+    grant_ids: (
+        Annotated[tuple[Annotated[str, Pattern(r"^[0-9a-f]{64}$")], ...], Length(1, REVOKED_GRANTS_MAX)] | None
+    ) = None
+    """Without this and `key_id`, the call stops all the access key's present grants from allowing CreateGrant."""
 
 
 class RevokeGrantsMadeByResponse(Shape, frozen=True, kw_only=True):

@@ -112,8 +112,8 @@ def _revoke_grant(record: WriteRecord) -> Iterable[Step]:
 
 
 def _revoke_grants(record: WriteRecord) -> Iterable[Step]:
-    key_id = text_in(record.parameters, "keyId")
-    return [Step(Revocation.REVOKE_GRANT, key_id, grant_id) for grant_id in texts_in(record.response, "grantIds")]
+    revoked = texts_in(record.response, "grantIds")  # Without any, the record may name no key.
+    return [Step(Revocation.REVOKE_GRANT, text_in(record.parameters, "keyId"), grant_id) for grant_id in revoked]
 
 
 def _tag(record: WriteRecord) -> Iterable[Step]:

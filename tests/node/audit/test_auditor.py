@@ -8,6 +8,8 @@ import structlog
 from keycluster.cluster.authorisation.scopes import AUDITED_READS
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.audit.write_log import WRITE_EVENT
+from keycluster.node.operations.handlers.keys import grant_origins
+from keycluster.reports.leaked_grants import revoke_grants
 from tests.support.node.audit.audited_node import GUEST, OWNER, THIRD, arns, audited_node
 from tests.support.node.audit.calls import CALLS, Scene
 from tests.support.policy_region import allow, policy
@@ -108,6 +110,52 @@ def test_a_leaked_keys_grants_are_found_and_revoked_with_those_made_through_them
     revoked = node.call(daily, "RevokeGrantsMadeBy", AccessKeyId=leaked, KeyId=key["KeyId"], GrantIds=[derived, honest])
     assert revoked.records[OWNER]["responseElements"] == {"grantIds": [derived]}
     assert [one["GrantId"] for one in scene.ask("ListGrants", KeyId=key["Arn"])["Grants"]] == [honest]
+
+
+class RacedClient:
+    """An operator's client. `race` runs after each of its calls."""
+
+    def __init__(self, node, race):
+        self._node, self._race = node, race
+
+    def _call(self, name, **fields):
+        response = self._node.call(self._node.operator, name, **fields).answer.response
+        self._race()
+        return response
+
+    async def list_grants_made_by(self, access_key_id, marker=None):
+        return self._call("ListGrantsMadeBy", AccessKeyId=access_key_id, Marker=marker)
+
+    async def revoke_grants_made_by(self, **fields):
+        return self._call("RevokeGrantsMadeBy", **{name.title().replace("_", ""): one for name, one in fields.items()})
+
+    async def paginate(self, operation, **fields):
+        yield (page := await operation(**fields))
+        while page.next_marker is not None:
+            yield (page := await operation(**fields, marker=page.next_marker))
+
+
+def test_a_grantee_cannot_outrun_the_revocation_by_renewing_its_grant(node, monkeypatch):
+    monkeypatch.setattr(grant_origins, "SCAN_ROWS", 1)
+    monkeypatch.setattr(grant_origins, "PAGE_SLICES", 1)
+    key, guest = node.key(), node.root(GUEST)
+    leaked = node.caller(node.ask(node.operator, "CreateAccessKey", Account=OWNER)["AccessKeyId"])
+    fields = {"KeyId": key, "GranteePrincipal": guest.principal, "Operations": ["CreateGrant", "RetireGrant"]}
+    honest = {**fields, "GranteePrincipal": node.root(THIRD).principal}
+    kept = {node.ask(node.root(OWNER), "CreateGrant", **honest)["GrantId"] for _ in range(3)}
+    held = [node.ask(leaked, "CreateGrant", **fields)["GrantId"]]
+
+    def renew():
+        assert len(held) < 300, "the revocation doesn't end"
+        if not (call := node.call(guest, "CreateGrant", **fields)).code:
+            node.ask(guest, "RetireGrant", KeyId=key, GrantId=held[-1])
+            held.append(call.response["GrantId"])
+
+    with pytest.raises(StopIteration):  # The node's calls block, and must not come from an event loop.
+        revoke_grants(RacedClient(node, renew), leaked.access_key_id, lambda _text: None).send(None)
+    assert {one["GrantId"] for one in node.ask(node.root(OWNER), "ListGrants", KeyId=key)["Grants"]} == kept
+    node.ask(leaked, "CreateGrant", **fields)  # If the access key stays in use, its later grants work as usual.
+    assert not node.call(guest, "CreateGrant", **fields).code
 
 
 def test_a_re_encrypt_record_names_both_materials(node):

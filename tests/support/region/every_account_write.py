@@ -37,6 +37,7 @@ async def write(operator, key):
     await operator.close_account(account=CLOSED, pending_window_in_days=20)
     await operator.set_guardrail(policy=guardrail("iam:PassRole"))
     leaked = {"access_key_id": "AKIA" + "A" * 16, "grant_ids": ["0" * 64]}
+    await operator.revoke_grants_made_by(access_key_id=leaked["access_key_id"])
     await operator.revoke_grants_made_by(key_id=key.rpartition("/")[2], **leaked)
     await operator.reset_key_policy(key_id=key)
 

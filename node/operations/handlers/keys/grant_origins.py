@@ -12,8 +12,9 @@ from keycluster.cluster.schema.keys.grant_origins import RevokeGrantsMadeBy
 from keycluster.cluster.schema.keys.grants import GrantRecord, operation_names
 from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
-from keycluster.cluster.types import SECOND
+from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import ValidationException
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 
 PAGE_SLICES: Final = 32
@@ -56,7 +57,10 @@ def _entry(node: OperatorContext, grant: GrantRecord, *, is_detailed: bool) -> a
 
 
 async def revoke_grants_made_by(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    body = RevokeGrantsMadeBy(call.request.access_key_id, call.request.key_id, call.request.grant_ids)
+    request = call.request
+    if (request.key_id is None) != (request.grant_ids is None):
+        raise ValidationException("Give both KeyId and GrantIds, or neither")
+    body = RevokeGrantsMadeBy(request.access_key_id, KeyId(request.key_id or ""), request.grant_ids or ())
     return msgspec.msgpack.decode(await node.propose(call, body), type=admin.RevokeGrantsMadeByResponse)
 
 
