@@ -17,7 +17,7 @@ from keycluster.cli.audit.searches import Outcome, PrintRecord, check_key
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.progress import file_progress
 from keycluster.client import errors
-from keycluster.client.trail_search import EVENTS_PER_CALL, SearchResult, search_trail
+from keycluster.client.trail_search import EVENTS_PER_CALL, SearchResult, fetch_page, search_trail
 from keycluster.cluster.wire.trail import LookupEventsRequest, TrailEvent
 
 if TYPE_CHECKING:
@@ -136,7 +136,7 @@ class _AllAccounts:
         failure = None
         try:
             if not self._failures.are_too_many:
-                page = await one.account.reader(self._client).lookup_events(**asdict(self._request) | paging)
+                page = await fetch_page(one.account.reader(self._client), asdict(self._request) | paging)
                 one.events += page.events
                 one.result.add(replace(page, events=()))
                 one.bound = page.searched_until if page.next_token else None

@@ -19,6 +19,7 @@ from keycluster.cluster.wire.errors import (
     InvalidNextTokenException,
     KMSInternalException,
     OperationNotPermittedException,
+    ThrottlingException,
 )
 from keycluster.node.audit.lookup_messages import (
     VERIFICATION,
@@ -42,7 +43,7 @@ from keycluster.node.audit_tools.reading.files import TrailFile
 from keycluster.node.audit_tools.reading.filters import NeverMatches
 from keycluster.node.audit_tools.reading.recorded_gaps import Incidents
 from keycluster.node.audit_tools.reading.scratch import ScratchFailed, open_scratch
-from keycluster.node.audit_tools.reading.sources import DirectorySource, Source, SourceFailed
+from keycluster.node.audit_tools.reading.sources import THROTTLED, DirectorySource, Source, SourceFailed
 from keycluster.node.system.helper_process import has_message, receive_message, send_message, yield_to_node
 
 STREAM_BYTES: Final = 256 << 20
@@ -201,7 +202,8 @@ class Worker:
 def _store_failure(error: Exception) -> Failed:
     if getattr(error, "errno", None) == errno.EACCES or "AccessDenied" in str(error):
         return Failed(OperationNotPermittedException.code, DENIED_TEXT, str(error))
-    return Failed(KMSInternalException.code, UNREADABLE_TEXT, str(error))
+    kind = ThrottlingException if THROTTLED in str(error) else KMSInternalException
+    return Failed(kind.code, UNREADABLE_TEXT, str(error))
 
 
 def _receive() -> Task:

@@ -26,7 +26,7 @@ from keycluster.cluster.environment import (
     ObjectTooLarge,
     StoredObject,
 )
-from keycluster.node.audit_tools.reading.sources import FileTooLarge, SourceFailed, Span, metadata_beside
+from keycluster.node.audit_tools.reading.sources import THROTTLED, FileTooLarge, SourceFailed, Span, metadata_beside
 
 AHEAD: Final = 8
 """Number of requests in flight."""
@@ -186,5 +186,6 @@ class BucketSource:
         if isinstance(failure, ObjectTooLarge):
             raise FileTooLarge(self.place(name))
         if isinstance(failure, ObjectStoreFailed):
-            raise OSError(EIO, str(failure), self.place(name).removesuffix("/"))
+            reason = f"{failure} ({THROTTLED})" if failure.is_throttled else str(failure)
+            raise OSError(EIO, reason, self.place(name).removesuffix("/"))
         return request.result()

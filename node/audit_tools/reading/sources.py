@@ -32,6 +32,8 @@ PLACES: Final = ("", "objects", "data/objects", "*/data/objects", "*/*/data/obje
 """Patterns for finding a trail in a user-given directory: the trail itself, a node's, or that of `keycluster dev`."""
 
 _METADATA: Final = msgspec.json.Decoder(dict[str, str])
+THROTTLED: Final = "the store is throttling requests"
+"""Part of the message of such a failure."""
 
 
 class Span(NamedTuple):
