@@ -3,7 +3,6 @@
 Both have TLS, authorisation, Raft storage and an audit log. They take turns in each round, so that noise affects both.
 """
 
-import itertools
 import statistics
 import tempfile
 from collections.abc import Callable, Sequence
@@ -12,24 +11,20 @@ from pathlib import Path
 from typing import Final
 
 from keycluster.simulations.benchmarks.http_load import HttpLoad
-from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
+from keycluster.simulations.benchmarks.peer_requests import KEY_PAIRS, KmsRequests, VaultRequests
 from keycluster.simulations.benchmarks.reconnection import RECONNECTIONS, Reconnection, clients_process, p99_ms
 from keycluster.simulations.benchmarks.servers import (
     CONNECTIONS,
-    KmsServer,
     Round,
     Server,
     default_processes,
     keycluster_node,
 )
-from keycluster.simulations.benchmarks.vault import Vault, vault_cluster
+from keycluster.simulations.benchmarks.vault import vault_cluster
 
 WARM_UP_S: Final = 0.2
-MESSAGE: Final = PLAINTEXT[:32]
 
-Requests = Callable[[str], Callable[[], bytes]]
-"""Takes an operation's name, and returns the function that builds its next request."""
-_Peer = tuple[Server, Requests]
+type _Peer = tuple[Server, KmsRequests | VaultRequests]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,13 +35,19 @@ class PeerLoad:
     reconnects: bool = False
 
 
+LONE_CALLS: Final = (
+    *("Encrypt", "Decrypt", "ReEncrypt", "GenerateDataKey", "GenerateMac", "DescribeKey"),
+    *(f"{operation} {pair}" for operation in ("Sign", "Verify") for pair in KEY_PAIRS),
+    *("CreateKey", "AssumeRole", "PutRolePolicy"),
+)
+"""Terraform, test suites and scripts make one call at a time."""
 LOADS: Final = (
     PeerLoad("Encrypt 1 KiB, 16 connections", "Encrypt"),
     PeerLoad("GenerateDataKey, 16 connections", "GenerateDataKey"),
-    PeerLoad("Sign P-256, 16 connections", "Sign"),
-    PeerLoad("Encrypt, 1 connection", "Encrypt", connections=1),
+    PeerLoad("Sign P-256, 16 connections", "Sign P-256"),
     PeerLoad("Encrypt, a new TLS connection each time", "Encrypt", reconnects=True),
     PeerLoad("CreateKey, 16 connections", "CreateKey"),
+    *(PeerLoad(f"{operation}, 1 connection", operation, connections=1) for operation in LONE_CALLS),
 )
 
 
@@ -59,6 +60,8 @@ class Comparison:
     vault: Round
     ratio: float
     """Keycluster's rate divided by Vault's in the same round."""
+    processor_ratio: float
+    """Vault's CPU time per request divided by Keycluster's in the same round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +84,7 @@ def compare_with_vault(
         keycluster_node("Keycluster", Path(folder, "region"), processes=default_processes(), tls=True) as ours,
         vault_cluster(program, Path(folder, "vault"), nodes=1) as [vault],
     ):
-        servers = ((ours, _kms_requests(ours)), (vault, _vault_requests(vault)))
+        servers = ((ours, KmsRequests(ours)), (vault, VaultRequests(vault)))
         rates, latencies = [], []
         for load in LOADS:
             tell(load.name)
@@ -98,42 +101,20 @@ def _compare_rates(servers: Sequence[_Peer], load: PeerLoad, seconds: float, rou
     pairs = [[_measure(server, requests, load, seconds) for server, requests in servers] for _ in range(rounds)]
     medians = (Round.median(taken) for taken in zip(*pairs, strict=True))
     ratio = statistics.median(first.per_s / second.per_s for first, second in pairs)
-    return Comparison(load.name, next(medians), next(medians), ratio)
+    processor_ratio = statistics.median(second.processor_us / first.processor_us for first, second in pairs)
+    return Comparison(load.name, next(medians), next(medians), ratio, processor_ratio)
 
 
 def _compare_latencies(servers: Sequence[_Peer], load: Reconnection, seconds: float, rounds: int) -> LatencyComparison:
     with clients_process() as clients:
         pairs = [
-            [p99_ms(server, requests("Encrypt")(), load, seconds, clients) for server, requests in servers]
+            [p99_ms(server, next(requests.of("Encrypt")), load, seconds, clients) for server, requests in servers]
             for _ in range(rounds)
         ]
     ours, vault = map(statistics.median, zip(*pairs, strict=True))
     return LatencyComparison(load.name, ours, vault, statistics.median(first / second for first, second in pairs))
 
 
-def _measure(server: Server, requests: Requests, load: PeerLoad, seconds: float) -> Round:
-    http = HttpLoad(server.address, requests(load.operation), load.connections, server.tls, load.reconnects)
+def _measure(server: Server, requests: KmsRequests | VaultRequests, load: PeerLoad, seconds: float) -> Round:
+    http = HttpLoad(server.address, requests.of(load.operation).__next__, load.connections, server.tls, load.reconnects)
     return server.measure(http, seconds)
-
-
-def _kms_requests(server: KmsServer) -> Requests:
-    key, pair = server.create_key(), server.create_key(KeySpec="ECC_NIST_P256", KeyUsage="SIGN_VERIFY")
-    members: dict[str, dict[str, object]] = {
-        "Encrypt": {"KeyId": key, "Plaintext": PLAINTEXT},
-        "GenerateDataKey": {"KeyId": key, "KeySpec": "AES_256"},
-        "Sign": {"KeyId": pair, "Message": MESSAGE, "SigningAlgorithm": "ECDSA_SHA_256"},
-        "CreateKey": {},
-    }
-    return lambda operation: itertools.repeat(server.request(operation, **members[operation])).__next__
-
-
-def _vault_requests(vault: Vault) -> Requests:
-    vault.post("transit/keys/key")
-    vault.post("transit/keys/pair", type="ecdsa-p256")
-    requests = {
-        "Encrypt": itertools.repeat(vault.request("transit/encrypt/key", plaintext=PLAINTEXT)),
-        "GenerateDataKey": itertools.repeat(vault.request("transit/datakey/plaintext/key")),
-        "Sign": itertools.repeat(vault.request("transit/sign/pair", input=MESSAGE)),
-        "CreateKey": (vault.request(f"transit/keys/new-{number}") for number in itertools.count()),
-    }
-    return lambda operation: iter(requests[operation]).__next__

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlencode
 
 import msgspec
 
@@ -17,11 +18,13 @@ from keycluster.client.credentials import Credentials
 from keycluster.node.system.resources import usable_cores
 from keycluster.simulations.benchmarks.http_load import HttpLoad, call, client_tls, send_for
 from keycluster.simulations.benchmarks.light import connect
-from keycluster.simulations.benchmarks.processes import HOST, START_S_MAX, processor_seconds, region
+from keycluster.simulations.benchmarks.processes import HOST, REGION, START_S_MAX, processor_seconds, region
 from keycluster.simulations.benchmarks.ready_made import aws_request
+from keycluster.simulations.workload.aws_http import encode_request, signed_headers
 
 CONNECTIONS: Final = 16
 PROCESSES_MAX: Final = 4
+_API_VERSIONS: Final = {"iam": "2010-05-08", "sts": "2011-06-15"}
 
 
 class ServerFailed(Exception):
@@ -52,10 +55,15 @@ class Server:
     address: str
     tls: ssl.SSLContext | None
 
-    def call(self, request: bytes) -> Any:
-        """Sends one request and returns the JSON of its response. Raises `ServerFailed`."""
+    def send(self, request: bytes) -> bytes:
+        """Sends one request and returns the body of its response. Raises `ServerFailed`."""
         with self.named_in_errors():
-            return msgspec.json.decode(call(self.address, request, self.tls) or b"{}")
+            return call(self.address, request, self.tls)
+
+    def call(self, request: bytes) -> Any:
+        """Like `send`, for a response in JSON."""
+        with self.named_in_errors():
+            return msgspec.json.decode(self.send(request) or b"{}")
 
     def measure(self, load: HttpLoad, seconds: float) -> Round:
         """Runs one round of the load. Raises `ServerFailed`."""
@@ -89,6 +97,12 @@ class KmsServer(Server):
     def request(self, operation: str, **members: object) -> bytes:
         """Returns a signed request, which is valid for five minutes."""
         return aws_request(self.address, operation, msgspec.json.encode(members), self.credentials)
+
+    def query(self, service: str, action: str, **parameters: str) -> bytes:
+        """Like `request`, for `iam` or `sts`."""
+        body = urlencode({"Action": action, "Version": _API_VERSIONS[service], **parameters}).encode()
+        scope = {"service": service, "region": REGION, "host": self.address, "target": ""}
+        return encode_request(signed_headers(self.credentials, body=body, wall_ns=time.time_ns(), **scope), body)
 
     def create_key(self, **members: object) -> str:
         return str(self.call(self.request("CreateKey", **members))["KeyMetadata"]["KeyId"])

@@ -20,7 +20,10 @@ from keycluster.simulations.benchmarks.servers import Server, ServerFailed, free
 
 NAME: Final = "Vault"
 INSTALL: Final = "micromamba install -c conda-forge vault"
-POLICY: Final = 'path "transit/*" { capabilities = ["create", "update"] }'
+POLICY: Final = "\n".join(
+    f'path "{path}" {{ capabilities = ["create", "read", "update"] }}'
+    for path in ("transit/*", "auth/token/create", "sys/policies/acl/own")
+)
 
 
 @dataclass(frozen=True, slots=True)

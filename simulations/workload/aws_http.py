@@ -41,9 +41,12 @@ def signed_headers(
 
     `service` is the name in the credential scope (`kms`), `target` is the operation with its prefix
     (`TrentService.Encrypt`), and `wall_ns` is the current time. `token` is the session token of temporary credentials.
+    Without a `target`, the request is a form of the Query protocol, as for IAM and STS.
     """
     date = datetime.fromtimestamp(wall_ns // SECOND, UTC).strftime("%Y%m%dT%H%M%SZ")
     signed = {"content-type": CONTENT_TYPE, "host": host, "x-amz-date": date, "x-amz-target": target}
+    if not target:
+        signed = {"content-type": "application/x-www-form-urlencoded", "host": host, "x-amz-date": date}
     if token:
         signed = dict(sorted({**signed, "x-amz-security-token": token}.items()))
     names = ";".join(signed)

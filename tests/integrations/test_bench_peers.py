@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from keycluster.cli.main import main
-from keycluster.simulations.benchmarks import emulators, servers
+from keycluster.simulations.benchmarks import command_peers, emulators, servers
 from keycluster.simulations.benchmarks.http_load import send_for
 from keycluster.simulations.benchmarks.peers import LOADS
 from keycluster.simulations.benchmarks.reconnection import RECONNECTIONS
@@ -35,7 +35,9 @@ def rounds(monkeypatch) -> list[tuple[int, int]]:
 
 @pytest.mark.timeout(400)
 def test_every_load_runs_on_both_servers(monkeypatch, capsys, rounds) -> None:
-    monkeypatch.setenv("PATH", f"{Path(program('vault')).parent}{os.pathsep}{os.environ['PATH']}")
+    folders = [str(Path(one).parent) for one in (program("vault"), program("age"))]
+    monkeypatch.setenv("PATH", os.pathsep.join([*folders, os.environ["PATH"]]))
+    monkeypatch.setattr(command_peers, "FILE_BYTES", {"2 MiB": 2 << 20})
     monkeypatch.setattr(emulators, "EMULATORS", ())
     assert main(["test", "bench", "--peers", "--seconds", "0.2", "--rounds", "1", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)
@@ -50,6 +52,9 @@ def test_every_load_runs_on_both_servers(monkeypatch, capsys, rounds) -> None:
     for row in result["vault_python"]:
         assert row["ratio"] == pytest.approx(row["per_s"] / row["baseline_per_s"])
     assert [row["server"] for row in result["vault_outage"]] == ["Keycluster", "Vault"]
+    assert [row["peer"] for row in result["commands"]] == ["Vault"] * 3 + ["age"] * 2
+    for row in result["commands"]:
+        assert row["ratio"] == pytest.approx(row["peer_cost"]["wall_s"] / row["keycluster"]["wall_s"])
     loads = [load for load in LOADS for _ in range(4)]  # A warm-up and one round, on each of two servers.
     for load, (handshakes, responses) in zip(loads, rounds, strict=True):
         assert handshakes == (responses if "new TLS connection" in load.name else load.connections), load.name

@@ -40,7 +40,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     parser.add_argument(
         "--peers",
         action="store_true",
-        help="instead compare rates and latency with Vault's transit engine, and with the emulators, if installed",
+        help="instead compare rates and latency with Vault's transit engine, age and the emulators, if installed",
     )
     add_load_options(parser)
     add_connection_options(parser)
@@ -74,7 +74,9 @@ def _compare(options: argparse.Namespace, output: Output) -> None:
     if options.rounds < 1 or not 0 < seconds <= ROUND_SECONDS_MAX:
         raise CommandFailed(f"--rounds must be at least 1, and --seconds at most {ROUND_SECONDS_MAX:.0f}", status=2)
     try:
-        result = _compare_with_vault(seconds, options.rounds, output) if options.peers else {}
+        result = {}
+        if options.peers:
+            result = _compare_with_vault(seconds, options.rounds, output) | _compare_commands(options.rounds, output)
         rows = measure_emulators(seconds=seconds, rounds=options.rounds, tell=_tell)
     except ServerFailed as failure:
         raise CommandFailed(str(failure)) from None
@@ -106,10 +108,11 @@ def _compare_with_vault(seconds: float, rounds: int, output: Output) -> dict[str
                 f"{row.vault.per_s:,.0f}",
                 f"{row.ratio:.2f}",
                 f"{row.keycluster.processor_us:,.0f} and {row.vault.processor_us:,.0f}",
+                f"{row.processor_ratio:.2f}",
             ]
             for row in rows
         ]
-        output.table(["LOAD", "KEYCLUSTER/S", "VAULT/S", "RATIO", "CPU, µs"], cells, value=None)
+        output.table(["LOAD", "KEYCLUSTER/S", "VAULT/S", "RATIO", "CPU, µs", "VAULT'S CPU TO OURS"], cells, value=None)
         print()
         cells = [
             [row.load, f"{row.keycluster_p99_ms:,.1f}", f"{row.vault_p99_ms:,.1f}", f"{row.ratio:.2f}"]
@@ -139,6 +142,31 @@ def _compare_from_python(program: str, seconds: float, rounds: int, output: Outp
         output.table(["LEADER KILLED", "ENCRYPT'S OUTAGE AT A FOLLOWER, s"], cells, value=None)
         print()
     return {"vault_python": list(map(asdict, rows)), "vault_outage": list(map(asdict, outages))}
+
+
+def _compare_commands(rounds: int, output: Output) -> dict[str, list[dict[str, Any]]]:
+    from keycluster.simulations.benchmarks.command_peers import AGE_INSTALL, compare_commands, find_age
+    from keycluster.simulations.benchmarks.vault import find_vault
+
+    vault, age = find_vault(), find_age()
+    if age is None:
+        _tell(f"age isn't installed: {AGE_INSTALL}")
+    rows = compare_commands(vault=vault, age=age, rounds=rounds, tell=_tell) if vault or age else []
+    if rows and not output.json:
+        cells = [
+            [
+                row.job,
+                f"{row.keycluster.wall_s:.2f}",
+                row.peer,
+                f"{row.peer_cost.wall_s:.2f}",
+                f"{row.ratio:.2f}",
+                f"{row.keycluster.processor_s:.2f} and {row.peer_cost.processor_s:.2f}",
+            ]
+            for row in rows
+        ]
+        output.table(["COMMAND", "SECONDS", "PEER", "ITS SECONDS", "ITS TIME TO OURS", "CPU, s"], cells, value=None)
+        print()
+    return {"commands": list(map(asdict, rows))}
 
 
 def _measure(options: argparse.Namespace, output: Output) -> None:
