@@ -130,6 +130,13 @@ def allocate(descriptor: int, size: int) -> None:
             raise
 
 
+def start_writeback(descriptor: int, offset: int, size: int) -> None:
+    """Asks the kernel to begin writing this part of a file to disk, and doesn't wait. Does nothing for a pipe."""
+    if hasattr(os, "posix_fadvise"):
+        with suppress(OSError):
+            os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_DONTNEED)
+
+
 def apply_umask(descriptor: int) -> None:
     """Gives a file the default mode for new files, if the system and the file system have modes."""
     if hasattr(os, "fchmod"):

@@ -146,14 +146,14 @@ class BodyReader:
         if len(self._buffer) < self._needed:
             return b""
         plaintext: list[bytes] = []
-        with memoryview(self._buffer) as view:
-            while self._state is _ReadPhase.BODY and (part := self._read_part(view)) is not None:
-                (self._unsigned if self._awaits_signature else plaintext).append(part)
-            if self._verifier is not None:
-                self._verifier.update(view[: self._at])
-            if self._state is _ReadPhase.FOOTER:
-                self._read_footer(view)
-        del self._buffer[: self._at]
+        view = memoryview(self._buffer.take_bytes())  # Immutable, as the verifier may still read it later.
+        while self._state is _ReadPhase.BODY and (part := self._read_part(view)) is not None:
+            (self._unsigned if self._awaits_signature else plaintext).append(part)
+        if self._verifier is not None:
+            self._verifier.update(view[: self._at])
+        if self._state is _ReadPhase.FOOTER:
+            self._read_footer(view)
+        self._buffer += view[self._at :]
         self._needed = max(self._needed - self._at, 0)
         self._at = 0
         if self._state is _ReadPhase.DONE:

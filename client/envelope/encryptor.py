@@ -61,7 +61,7 @@ class MessageEncryptor:
         if signer is not None:
             signer.update(self.header)
 
-    def update(self, plaintext: bytes) -> bytearray:
+    def update(self, plaintext: bytes) -> bytes:
         """Returns the frames that this plaintext completes, and buffers the rest."""
         content = self._rest + plaintext if self._rest else plaintext
         count = len(content) // self._frame_bytes
@@ -74,9 +74,10 @@ class MessageEncryptor:
                     source[index * self._frame_bytes :], target[index * (self._frame_bytes + _FRAME_OVERHEAD) :]
                 )
         self._rest = content[count * self._frame_bytes :]
+        frames = encrypted.take_bytes()
         if self._signer is not None:
-            self._signer.update(encrypted)
-        return encrypted
+            self._signer.update(frames)
+        return frames
 
     def _frame(self, source: memoryview, target: memoryview) -> None:
         self._sequence += 1

@@ -118,13 +118,13 @@ class FileAdapter:
         """Like `read_blocking`, for an async file."""
         return _bytes_of(await cast(Awaitable[Any], self._call(count)))
 
-    def write_blocking(self, content: bytes | bytearray) -> None:
+    def write_blocking(self, content: bytes) -> None:
         """Writes all of `content`. Called in a worker thread."""
         view = memoryview(content)
         while len(view) > 0:
             view = view[_taken(self._call(view), len(view)) :]
 
-    async def write(self, content: bytes | bytearray) -> None:
+    async def write(self, content: bytes) -> None:
         """Like `write_blocking`, for an async file."""
         view = memoryview(content)
         while len(view) > 0:

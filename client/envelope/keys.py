@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from keycluster.client.envelope.format import COMMITMENT_BYTES, PUBLIC_KEY_NAME, Suite, frame_nonce
+from keycluster.client.envelope.hashing import MessageHash
 from keycluster.client.errors import EnvelopeError
 
 DATA_KEY_BYTES = 32
@@ -68,19 +69,19 @@ class Signer:
     def __init__(self, key: ec.EllipticCurvePrivateKey) -> None:
         """`key`: a P-384 key that was generated with the data key, and signs only messages under that data key."""
         self._key = key
-        self._hash = hashes.Hash(hashes.SHA384())
+        self._hash = MessageHash()
 
     @property
     def public_key(self) -> str:
         point = self._key.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
         return base64.b64encode(point).decode()
 
-    def update(self, content: bytes | bytearray) -> None:
+    def update(self, content: bytes) -> None:
         self._hash.update(content)
 
     def footer(self) -> bytes:
         """Returns the message's footer: u16 length ‖ signature."""
-        digest = self._hash.finalize()
+        digest = self._hash.digest()
         while True:
             signature = self._key.sign(digest, ec.ECDSA(Prehashed(hashes.SHA384())))
             if len(signature) != SIGNATURE_BYTES:
@@ -100,13 +101,13 @@ class Verifier:
             self._key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP384R1(), point)
         except binascii.Error, ValueError:
             raise EnvelopeError(f"the message's {PUBLIC_KEY_NAME} is not a point of P-384") from None
-        self._hash = hashes.Hash(hashes.SHA384())
+        self._hash = MessageHash()
 
     def update(self, content: bytes | memoryview) -> None:
         self._hash.update(content)
 
     def verify(self, signature: bytes) -> None:
         try:
-            self._key.verify(signature, self._hash.finalize(), ec.ECDSA(Prehashed(hashes.SHA384())))
+            self._key.verify(signature, self._hash.digest(), ec.ECDSA(Prehashed(hashes.SHA384())))
         except InvalidSignature:
             raise EnvelopeError("the message's signature doesn't verify") from None

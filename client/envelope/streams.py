@@ -97,7 +97,7 @@ async def encrypt_stream(
     )
     copy = _StreamCopier(FileAdapter(source, "read"), FileAdapter(sink, "write"), progress)
 
-    def encrypt(portion: bytes) -> bytearray:
+    def encrypt(portion: bytes) -> bytes:
         if plaintext_bytes is not None and copy.bytes_read > plaintext_bytes:
             raise EnvelopeError(f"the source has more than the {plaintext_bytes} bytes that were announced")
         return encryptor.update(portion)
@@ -212,14 +212,14 @@ class _StreamCopier:
         self.bytes_read = 0
         self.bytes_written = 0
 
-    async def run(self, step: Callable[[bytes], bytes | bytearray]) -> None:
+    async def run(self, step: Callable[[bytes], bytes]) -> None:
         """Copies chunks until the source is exhausted."""
         one_hop = not (self._source.is_async or self._sink.is_async)
         move: Callable[[], Awaitable[bool]] = self._move_in_thread(step) if one_hop else self._move_awaiting(step)
         while await move():
             self._report()
 
-    def _move_in_thread(self, step: Callable[[bytes], bytes | bytearray]) -> Callable[[], Awaitable[bool]]:
+    def _move_in_thread(self, step: Callable[[bytes], bytes]) -> Callable[[], Awaitable[bool]]:
         def work() -> bool:
             portion = self._source.read_blocking(PORTION_BYTES)
             self.bytes_read += len(portion)
@@ -230,7 +230,7 @@ class _StreamCopier:
 
         return lambda: in_thread(work)
 
-    def _move_awaiting(self, step: Callable[[bytes], bytes | bytearray]) -> Callable[[], Awaitable[bool]]:
+    def _move_awaiting(self, step: Callable[[bytes], bytes]) -> Callable[[], Awaitable[bool]]:
         async def move() -> bool:
             portion = await self._read()
             if portion:
@@ -253,7 +253,7 @@ class _StreamCopier:
         self.bytes_read += len(portion)
         return portion
 
-    async def write(self, content: bytes | bytearray) -> None:
+    async def write(self, content: bytes) -> None:
         if self._sink.is_async:
             await self._sink.write(content)
         else:

@@ -28,6 +28,8 @@ from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.client import system
 
 FILE_MODE: Final = 0o600
+WRITEBACK_BYTES: Final = 16 << 20
+"""A large file goes to disk in parts of this size while it is written, so that little is left for its final sync."""
 LINKS_MAX: Final = 40  # As many as the kernel follows.
 _DESCRIPTOR: Final = re.compile(r"(?:/proc/(\d+)(?:/task/\d+)?|/dev)/fd/(\d+)")  # Linux, macOS.
 
@@ -41,6 +43,7 @@ class Target(io.FileIO):
     def __init__(self, descriptor: int, shown: Path) -> None:
         super().__init__(descriptor, "wb")
         self._shown = shown
+        self._written = self._written_back = 0
 
     def write(self, content: Any, /) -> int:
         left = memoryview(content)
@@ -49,6 +52,10 @@ class Target(io.FileIO):
                 left = left[super().write(left) :]
         except OSError as error:
             raise OSError(error.errno, error.strerror, str(self._shown)) from None
+        self._written += len(content)
+        if self._written - self._written_back >= WRITEBACK_BYTES:
+            system.start_writeback(self.fileno(), self._written_back, self._written - self._written_back)
+            self._written_back = self._written
         return len(content)
 
     @property
