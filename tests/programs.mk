@@ -122,13 +122,14 @@ django: .programs/django/.installed-$(DJANGO_VERSION)
 
 # The programs that tests outside tests/integrations need. Each is unpacked from Debian's or Ubuntu's packages into its
 # own directory of the venv, which needs no root. SoftHSM2 is a PKCS #11 module, and OpenSC has pkcs11-tool.
-.PHONY: test-programs softhsm prometheus age iam-simulate
-test-programs: $(INSTALLED) softhsm prometheus age ## install SoftHSM2, Prometheus and age for the other tests
-softhsm prometheus age: %: $(VENV)/%/.unpacked
+.PHONY: test-programs softhsm prometheus age faketime iam-simulate
+test-programs: $(INSTALLED) softhsm prometheus age faketime ## install SoftHSM2, Prometheus, age and libfaketime for the other tests
+softhsm prometheus age faketime: %: $(VENV)/%/.unpacked
 
 PACKAGES_softhsm := libsofthsm2 opensc opensc-pkcs11 libeac3
 PACKAGES_prometheus := prometheus '?exact-name(promtool)' # Newer distributions package promtool separately.
 PACKAGES_age := age
+PACKAGES_faketime := libfaketime
 
 # With its own package lists, because a fresh machine has none.
 APT = apt-get -qq -o APT::Sandbox::User=$$(id -un) -o Dir::State::Lists="$$PWD/lists" -o Dir::Cache="$$PWD/lists"

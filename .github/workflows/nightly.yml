@@ -35,7 +35,7 @@ jobs:
         run: |
           apt-get update
           apt-get install --yes build-essential ca-certificates curl git gnupg iproute2 jq maven \
-            bzip2 debootstrap haproxy libfaketime openssl procps python3 systemd
+            bzip2 debootstrap haproxy openssl procps python3 systemd
           git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
       - uses: actions/checkout@v5
         with:

@@ -136,7 +136,8 @@ def test_the_nodes_user_gets_none_of_roots_variables(monkeypatch: pytest.MonkeyP
 def as_root(machine: SetupMachine, *words: object) -> subprocess.CompletedProcess:
     """Runs a command in a process of its own, in which `setup` has NODE as the node's user and starts no service."""
     script = f"""
-import sys
+import sys, tomllib
+tomllib.loads("a = 1")  # It imports lazily, and this Python may be in root's home directory.
 from keycluster.node.daemon import users
 from keycluster.cli.main import main
 from keycluster.cli.region.setup import command, service, steps

@@ -15,9 +15,9 @@ class FakeTime:
     """Applies to the processes that the test starts from now on, but not to the test's own."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+        library = next(Path(sys.prefix, "faketime").glob("usr/lib/*/faketime/libfaketimeMT.so.1"), None)
         if library is None:
-            pytest.skip("needs Debian's package libfaketime")
+            pytest.skip("needs libfaketime: run `make faketime`")
         self._file = directory / "clock"
         self.jump_to(0)
         variables = {

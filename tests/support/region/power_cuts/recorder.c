@@ -141,10 +141,12 @@ int renameat(int old_folder, const char *old, int new_folder, const char *new) {
     return noted(syscall(SYS_renameat2, old_folder, old, new_folder, new, 0), "rename", 0, from, to, strlen(to));
 }
 
-/* Gives a name to a file that has none. */
+/* Gives a file a second name, or its first. */
 int linkat(int old_folder, const char *old, int new_folder, const char *new, int flags) {
     char from[PATH_MAX], to[PATH_MAX];
     int file;
+    if (is_ours(old))
+        return link(old, new);
     if (sscanf(old, "/proc/self/fd/%d", &file) != 1 || !find_ours(file, from) || !find_in(new_folder, new, to))
         return syscall(SYS_linkat, old_folder, old, new_folder, new, flags);
     pthread_mutex_lock(&in_order);
