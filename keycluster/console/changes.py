@@ -26,6 +26,8 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from keycluster.client import system
+from keycluster.cluster.wire.shape import Shape
+from keycluster.cluster.wire.validate import Validator
 from keycluster.console.drafts import Done, Draft
 from keycluster.console.failures import Failure, attempt
 from keycluster.console.formatting import fingerprint
@@ -77,6 +79,11 @@ class Change:
 
 
 Plan = Callable[[Page], Awaitable[Change]]
+
+
+def check_fields(request: Shape) -> None:
+    """Raises the region's error if a field has the wrong length or form, so that no review promises the request."""
+    Validator(type(request)).check(request)
 
 
 def change(

@@ -92,6 +92,33 @@ def test_a_review_refuses_a_request_that_must_fail(account, browser):
 
 
 @slow
+def test_a_review_refuses_a_name_that_the_api_rejects(account, browser):
+    account.user("bob")
+    grant = browser.get(f"/keys/{new_key(account)}/grants").submit("Create grant", grantee="bob", name="billing job")
+    assert "The name can have only letters" in checked(grant, 400).text
+    form = browser.get("/identities/users/bob/policy")
+    inline = form.submit("Save policy", policy_name="use key", document=policy(allow("kms:Encrypt")))
+    assert "The policy name can have only letters" in checked(inline, 400).text
+
+
+@slow
+def test_a_review_refuses_a_third_access_key(account, browser):
+    account.user("bob")
+    account.client.iam.create_access_key(user_name="bob")
+    assert "Delete one first" in checked(browser.get("/identities/users/bob").follow("Create access key"), 400).text
+
+
+@slow
+def test_a_review_refuses_a_replica_that_cant_be_created(site):
+    browser = site.log_in(site.operator.root)
+    form = browser.get(f"/keys/{new_key(site.operator, multi_region=True)}/replicate")
+    for region, reason in {"us-east-1": "already", "eu-west-1": "no active link", "EU west": "valid form"}.items():
+        assert reason in checked(form.submit("Review", replica_region=region), 400).text
+    single = browser.post(f"/keys/{new_key(site.operator)}/replicate", replica_region="eu-west-1")
+    assert "Only a multi-Region primary key" in checked(single, 400).text
+
+
+@slow
 def test_an_imported_key_shows_its_real_state(account, browser):
     key = new_key(account, "own", origin="EXTERNAL")
     account.client.schedule_key_deletion(key_id=key)

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 from starlette.responses import Response
 
@@ -20,11 +21,15 @@ from keycluster.reports.impacts import identities as impacts
 
 SECTION = Section("Credentials", "/identities")
 
+ACCESS_KEYS_MAX: Final = 2  # A user's limit.
+
 
 @change(SECTION, "/identities/users/{name}/access-keys")
 async def create_access_key(page: Page) -> Change:
     user = Holder(page, "user", page.path["name"])
     listed = await last_use.if_allowed(user.call("list_access_keys"))
+    if listed and len(listed.access_key_metadata) >= ACCESS_KEYS_MAX:
+        raise BadInput(f"A user can have at most {ACCESS_KEYS_MAX} access keys. Delete one first.")
     done = Done(user.url, "The access key is created.")
 
     async def apply() -> Done:

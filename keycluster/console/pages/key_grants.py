@@ -7,8 +7,8 @@ from typing import Final
 
 from starlette.responses import Response
 
-from keycluster.cluster.wire.operations import GrantConstraints, GrantListEntry
-from keycluster.console.changes import Change, change
+from keycluster.cluster.wire.operations import CreateGrantRequest, GrantConstraints, GrantListEntry
+from keycluster.console.changes import Change, change, check_fields
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt_all
 from keycluster.console.formatting import url
@@ -65,6 +65,7 @@ async def create_grant(page: Page) -> Change:
         raise BadInput(f"Choose at least one operation, and at most {OPERATIONS_MAX}.")
     name, context = form.text("name") or None, parse_pairs(form.raw("context").split("\n"), "Encryption context")
     grantee = await principal_arn(page, form.required("grantee"))
+    check_fields(CreateGrantRequest(key_id=key, grantee_principal=grantee, operations=tuple(operations), name=name))
     outside = outside_risks(page, grantee)
     access = GivenAccess(page, [grantee], [f"kms:{each}" for each in operations], key, context)
     done = Done(url("/keys", key, "grants"), "The grant is created.")

@@ -4,8 +4,8 @@ from functools import partial
 
 from starlette.responses import Response
 
-from keycluster.cluster.wire.operations import Tag
-from keycluster.console.changes import Change, change
+from keycluster.cluster.wire.operations import ReplicateKeyRequest, Tag
+from keycluster.console.changes import Change, change, check_fields
 from keycluster.console.drafts import Done
 from keycluster.console.formatting import pretty_json, url
 from keycluster.console.forms import BadInput
@@ -14,6 +14,7 @@ from keycluster.console.page import Page, Section
 from keycluster.console.pairs import pair_lines, pair_words, parse_pairs
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import Impact
+from keycluster.reports.last_use import if_allowed
 from keycluster.reports.primary_settings import PrimarySettings, read_primary, why_not_copyable
 
 SECTION = Section("Replicas", "/keys")
@@ -45,6 +46,7 @@ async def replica_form(page: Page) -> Response:
 @change(SECTION, "/keys/{key_id}/replicate", form=replica_form)
 async def replicate(page: Page) -> Change:
     key, region = page.path["key_id"], page.form.required("replica_region", "The region")
+    await _check_replicable(page, key, region)
     primary = await read_primary(page.client, key)
     fields = {name: page.form.raw(name, text).strip() for name, text in _defaults(primary).items()}
     policy, description = fields["policy"], fields["description"]
@@ -91,6 +93,21 @@ async def replicate(page: Page) -> Change:
         ],
         document=policy,
     )
+
+
+async def _check_replicable(page: Page, key: str, region: str) -> None:
+    """Only operators may list the links. Asking for a tenant would put a denial into its audit trail."""
+    check_fields(ReplicateKeyRequest(key_id=key, replica_region=region))
+    if described := await if_allowed(page.client.describe_key(key_id=key)):
+        related = described.key_metadata.multi_region_configuration
+        if related is None or related.multi_region_key_type != "PRIMARY":
+            raise BadInput("Only a multi-Region primary key can be replicated.")
+        if region in (page.region, *(each.region for each in related.replica_keys or ())):
+            raise BadInput(f"The key is already in {region}.")
+    if page.caller.is_operator and (listed := await if_allowed(page.client.list_region_links())):
+        link = next((each for each in listed.links if (each.peer_region, each.state) == (region, "active")), None)
+        if link is None or page.caller.account not in {*link.accounts} & {*link.peer_accounts}:
+            raise BadInput(f"This account has no active link to {region}. See `keycluster region link list`.")
 
 
 def _risks(page: Page, primary: PrimarySettings, policy: str, tags: dict[str, str]) -> tuple[str, ...]:
