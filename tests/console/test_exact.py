@@ -250,6 +250,21 @@ def test_users_are_searched_and_an_access_key_links_to_its_calls(account, browse
 
 
 @slow
+def test_a_session_is_found_by_its_name_role_starter_or_access_keys(site, account, browser):
+    started = {}
+    for user, role in (("alice", "deploy"), ("bob", "backup")):
+        trust, own = trust_policy({"AWS": account.id}), account.user(user, allow("sts:AssumeRole"))
+        arn = account.client.iam.create_role(role_name=role, assume_role_policy_document=trust).role.arn
+        session = site.client(own).sts.assume_role(role_arn=arn, role_session_name=f"job-{len(started)}").credentials
+        started[user] = own.access_key_id, session.access_key_id
+    view = checked(browser.get("/identities/sessions"))
+    assert [row[1] for row in view.rows()] == ["backup", "deploy"]
+    for search in ("job-0", "role/deploy", "user/alice", *started["alice"]):
+        found = checked(view.submit("Search", q=search))
+        assert ([row[1] for row in found.rows()], "1 of 2 sessions" in found.text) == (["deploy"], True)
+
+
+@slow
 def test_a_login_without_a_quorum_learns_its_account_later(tmp_path):
     with dev_region(tmp_path / "region", "--nodes", "3") as region, console_site(region) as site:
         site.operator.user("u1")

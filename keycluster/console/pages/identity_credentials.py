@@ -1,17 +1,20 @@
 """Users' access keys and roles' sessions."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from starlette.responses import Response
 
+from keycluster.cluster.wire.access import RoleSession
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.identities import Holder
+from keycluster.console.listing import listing
 from keycluster.console.page import Page, Section
 from keycluster.console.permissions import permissions
 from keycluster.reports import last_use
@@ -22,6 +25,11 @@ from keycluster.reports.impacts import identities as impacts
 SECTION = Section("Credentials", "/identities")
 
 ACCESS_KEYS_MAX: Final = 2  # A user's limit.
+SESSION_ORDERS: Final[dict[str, Callable[[RoleSession], object]]] = {
+    "newest": lambda session: -session.created,
+    "oldest": lambda session: session.created,
+    "role": lambda session: (session.role_name.lower(), session.session_name.lower()),
+}
 
 
 @change(SECTION, "/identities/users/{name}/access-keys")
@@ -73,10 +81,16 @@ async def change_access_key(page: Page) -> Change:
 
 @SECTION.get("/identities/sessions")
 async def list_sessions(page: Page) -> Response:
-    sessions = await attempt(page.client.list_role_sessions(marker=page.query.text("marker") or None))
-    return page.render(
-        "identities/sessions.html", sessions=sessions, may=await permissions(page, "iam:RevokeRoleSessions")
+    responses = page.client.paginate(page.client.list_role_sessions)
+    listed = await attempt(
+        listing(page, responses, entries=lambda response: response.sessions, text=_session_text, orders=SESSION_ORDERS)
     )
+    return page.render("identities/sessions.html", listed=listed, may=await permissions(page, "iam:RevokeRoleSessions"))
+
+
+def _session_text(session: RoleSession) -> str:
+    name = session.role_name and f"assumed-role/{session.role_name}/{session.session_name}"
+    return " ".join(filter(None, (session.access_key_id, name, session.started_by, session.source_access_key_id)))
 
 
 @change(SECTION, "/identities/sessions/revoke")
