@@ -10,7 +10,7 @@ from keycluster.console.page import Page
 from keycluster.reports.last_use import if_allowed
 
 _NEW_ALIAS: Final = re.compile(r"alias/(?!aws/)[A-Za-z0-9/_-]{1,250}")
-_KEY_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|mrk-[0-9a-f]{32}")
+_KEY_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|mrk-[0-9a-f]{32}", re.IGNORECASE)
 _ACCESS_KEY_ID: Final = re.compile(r"A[KS]IA[A-Z0-9]{16}")
 
 

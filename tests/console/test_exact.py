@@ -14,6 +14,7 @@ from tests.support.console.commands import checked
 from tests.support.console.site import console_site
 from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, deny, policy
+from tests.support.region.delivered_events import delivered
 from tests.support.region.dev_region import dev_region
 from tests.support.waiting import wait_for
 
@@ -247,6 +248,21 @@ def test_users_are_searched_and_an_access_key_links_to_its_calls(account, browse
     view = browser.get("/identities/users").submit("Search", q="ALI")
     assert [row[0] for row in view.rows()] == ["alice"]
     assert view.follow("alice").follow(access_key).response.url.params["principal"] == access_key
+
+
+@slow
+def test_a_list_finds_a_name_without_its_path(account, browser):
+    account.client.iam.create_user(user_name="bob", path="/team/")
+    account.user("alice")
+    assert [row[0] for row in browser.get("/identities/users", q="user/bob").rows()] == ["bob"]
+
+
+@slow
+def test_the_audit_search_takes_an_alias_without_its_prefix(site, account, browser):
+    account.client.encrypt(key_id=new_key(account, "payments"), plaintext=b"x")
+    delivered(site.operator.client, account.client, operation="Encrypt")
+    view = checked(browser.get("/audit").submit("Search", key="payments", operation="Encrypt"))
+    assert (len(view.rows("Events")), "--key alias/payments" in view.commands[0]) == (1, True)
 
 
 @slow
