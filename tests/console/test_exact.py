@@ -3,9 +3,12 @@
 import json
 import time
 
+import botocore.session
 import pytest
 
 from keycluster import GrantConstraints, Tag
+from keycluster.cluster.authorisation.action_names import is_mistyped
+from keycluster.cluster.authorisation.policy_problems import mistyped_actions
 from keycluster.console import listing
 from keycluster.console.constraint_words import in_words
 from keycluster.console.formatting import ago, timestamp
@@ -60,6 +63,20 @@ def test_a_distant_deadline_has_its_own_number_of_days():
 def test_a_violated_constraint_is_put_into_words(rule, words):
     message = f"1 validation error detected: Value 'a b' at 'userName' failed to satisfy constraint: Member must {rule}"
     assert in_words(message).startswith(f"The user name {words}")
+
+
+@pytest.mark.parametrize("typed", ["iam:CreateAccesKey", "iam:createaccesskeys", "aim:CreateAccessKey"])
+def test_a_mistyped_action_of_another_service_is_named(typed):
+    [problem] = mistyped_actions(policy(deny(typed)))
+    assert f"no action {typed} (did you mean iam:CreateAccessKey?)" in problem.message
+
+
+def test_no_action_of_aws_counts_as_mistyped():
+    session = botocore.session.get_session()
+    names = {service: session.get_service_model(service).operation_names for service in ("iam", "sts", "cloudtrail")}
+    actions = [f"{service}:{name}" for service in names for name in names[service]]
+    actions += ["iam:PassRole", "sts:TagSession", "iam:CreateUser*", "iam:Upload*", "s3:GetObject", "*"]
+    assert list(filter(is_mistyped, actions)) == []
 
 
 @slow
