@@ -7,44 +7,21 @@ import time
 
 import pytest
 
-from keycluster import Credentials, errors
+from keycluster import errors
+from tests.support.console.company import company_of
 from tests.support.console.crawler import crawl, fill_account, route_of
 from tests.support.console.site import console_site
-from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, deny, policy
 from tests.support.region.delivered_events import delivered
 from tests.support.region.dev_region import dev_region
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-USE = allow(["kms:Encrypt", "sts:AssumeRole"])
-
-
-def session_of(site, credentials, role, name):
-    made = site.client(credentials).sts.assume_role(role_arn=role, role_session_name=name).credentials
-    return Credentials(made.access_key_id, made.secret_access_key)
 
 
 @pytest.fixture(scope="module")
 def company(site):
-    """Two access keys of one user, and another user, call by themselves and through one role, with two keys."""
-    account = site.new_account()
-    iam, keys = account.client.iam, [account.client.create_key().key_metadata.key_id for _ in range(2)]
-    account.client.create_alias(alias_name="alias/orders", target_key_id=keys[0])
-    role = iam.create_role(role_name="app", assume_role_policy_document=trust_policy({"AWS": account.id})).role.arn
-    iam.put_role_policy(role_name="app", policy_name="p", policy_document=policy(USE))
-    leaked, bob = account.user("alice", USE), account.user("bob", USE)
-    second = iam.create_access_key(user_name="alice").access_key
-    callers = [leaked, Credentials(second.access_key_id, second.secret_access_key), bob]
-    callers += [session_of(site, each, role, "same-name") for each in tuple(callers)]
-    for number, credentials in enumerate(callers):
-        client = site.client(credentials)
-        for call in range(2 * number + 1):
-            client.encrypt(key_id=keys[call % 2], plaintext=b"x")
-        with pytest.raises(errors.AccessDeniedException):
-            client.disable_key(key_id=keys[0])
-    delivered(site.operator.client, account.client, len(callers), operation="DisableKey")
-    return account, keys, leaked
+    return company_of(site)
 
 
 def loaded(view, start):
