@@ -84,15 +84,17 @@ def test_every_form_works_with_only_its_required_fields(site):
             result = view.press(form, form.all("button")[0], fields).submit(button.text)
         else:
             result = view.press(form, button, fields)
-        # The region has no link to replicate over, and the other forms need the account open.
-        if any(map(is_review, result.dom.all("form"))) and not name[1][1].endswith(("/replicate", "/close")):
+        # The other forms need the account open.
+        if any(map(is_review, result.dom.all("form"))) and not name[1][1].endswith("/close"):
             result = result.confirm()
         submitted.add(name[1])
         if name[1][1].endswith("/disconnect"):  # Only now does a page offer the opposite.
             assert result.status == 200, result
             result = browser.get(f"{result.path}/connect").confirm()
             submitted.add(route_of("POST", name[1][1].replace("disconnect", "connect")))
-        if result.status != 200:
+        if name[1][1].endswith("/replicate"):  # test_regions.py has a link to replicate over.
+            assert "no active link" in result.text, result
+        elif result.status != 200:
             failures.append(f"{button.text}: {result}"[:500])
     assert not failures, "\n".join(failures)
     unreached = {route[1] for route in ROUTES if route[0] == "POST"} - {route[1] for route in submitted}
