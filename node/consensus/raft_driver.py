@@ -412,6 +412,8 @@ class RaftDriver:
     def _compactable(self) -> LogIndex | None:
         """Returns the index up to which `retention` allows compaction, or None if compacting isn't worthwhile yet."""
         log, applied = self._stores.log, self._stores.state.view.applied_index
+        if applied - self.retention.kept - log.first_index + 1 < self.retention.slack and not self.unwanted():
+            return None  # This runs after every batch, and the rest reads the state.
         unneeded = min(applied, self.replica.core.retain_above)
         if self._snapshots.begun is not None:
             unneeded = min(unneeded, self._snapshots.begun)

@@ -1,10 +1,14 @@
 """Wakes an actor when rows change in the tables that it watches."""
 
 from collections.abc import Iterable
+from operator import itemgetter
+from typing import Final
 
 import trio
 
 from keycluster.cluster.schema.records import Table
+
+_table_of: Final = itemgetter(0)
 
 
 class TableWatcher:
@@ -23,7 +27,7 @@ class TableWatcher:
         self._rung = trio.Event()
 
     def invalidate(self, touched: Iterable[tuple[int, bytes]]) -> None:
-        if any(table in self._tables for table, _ in touched):
+        if not self._tables.isdisjoint(map(_table_of, touched)):
             self._rung.set()
 
     def clear(self) -> None:
