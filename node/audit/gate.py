@@ -3,6 +3,9 @@
 Responses wait here until their audit records are on disk. Those that are ready together share one sync (group commit).
 If the records can't be written, the responses are replaced with errors that tell the client to try another node.
 
+An account's successful write doesn't wait, because the region's journal already has it on a majority's disks. It leaves
+the journal only after its record is synced, and if this node fails first, the leader records it (`write_auditor.py`).
+
 The servers encode only values of type `Released`, which only the gate creates, so mypy detects any code that bypasses
 it.
 """
@@ -15,6 +18,7 @@ from typing import Final, NewType
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import (
     KmsError,
@@ -122,15 +126,17 @@ class Gate:
                     continue
             if caller is None:
                 continue
-            waits = True
             stores += answer.stores
             event = self._trail.note(answer, caller, origin, request_ids[place] if request_ids else answer.logged_as)
             if event:
                 events.append(event)
+            waits = waits or not event or not is_journaled(answer)
+        if events:
+            self._trail.when_kept(partial(self._report, events), lingers=True)
         if waits:
-            self._trail.when_kept(partial(self._release, answers, events, stores, then))
+            self._trail.when_kept(partial(self._release, answers, stores, then))
         else:
-            then(Released(answers))
+            self._release(answers, stores, then, "")
 
     def _is_only_counted(self, answer: CallResult, caller: Caller, error: KmsError) -> bool:
         """Whether a rejected call is only counted, without an audit record of its own.
@@ -144,19 +150,24 @@ class Gate:
     def _is_out_of_space(self, caller: Caller) -> bool:
         return self._room.is_tight and bool(self._room.refusal(caller.account, is_change=False))
 
-    def _release(
-        self, answers: Sequence[CallResult], events: list[bytes], stores: tuple[str, ...], then: Leave, refusal: str
-    ) -> None:
+    def _report(self, events: list[bytes], refusal: str) -> None:
+        for event in () if refusal else events:
+            self._recorded(event)
+
+    def _release(self, answers: Sequence[CallResult], stores: tuple[str, ...], then: Leave, refusal: str) -> None:
         if refusal:
             then(Released([_held_back(answer, refusal) for answer in answers]))
             return
-        for event in events:
-            self._recorded(event)
         for store in dict.fromkeys(stores) if stores else ():
             disconnected = self._store_refusal(store)
             if disconnected is not None:
                 answers = [_without(store, answer, disconnected) for answer in answers]
         then(Released(answers))
+
+
+def is_journaled(answer: CallResult) -> bool:
+    """Whether the journal can stand in for the record of a committed call. An operator's may be several commands."""
+    return OPERATIONS[answer.operation].plane is Plane.WRITE
 
 
 def _without(store: str, answer: CallResult, refusal: KmsError) -> CallResult:

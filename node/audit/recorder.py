@@ -103,8 +103,7 @@ class AuditRecorder:
     def note(self, answer: CallResult, caller: Caller, origin: RequestOrigin, request_id: str) -> bytes:
         """Spools the record of a call. Returns the event id if the call was a committed write.
 
-        The response must not be sent until `kept` returns. `request_id` is the id that the caller sees; if it is empty,
-        the request's own id is used.
+        `request_id` is the id that the caller sees; if it is empty, the request's own id is used.
         """
         details = answer.details or _NO_DETAILS
         if details.auditor is not None:
@@ -265,9 +264,9 @@ class AuditRecorder:
         """Waits until all records so far are on disk. Raises `RecordNotDurable`."""
         await self._spool.kept()
 
-    def when_kept(self, then: Judged) -> None:
+    def when_kept(self, then: Judged, *, lingers: bool = False) -> None:
         """The callback form of `kept`: see `Spool.when_kept`."""
-        self._spool.when_kept(then)
+        self._spool.when_kept(then, lingers=lingers)
 
     def _recorded(self, caller: Caller) -> RecordedCaller:
         latest = self._latest

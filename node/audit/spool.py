@@ -1,4 +1,4 @@
-"""The spool: an on-disk queue that holds each audit record from just before its response is sent until it is delivered.
+"""The spool: an on-disk queue that holds each audit record from the time of its response until it is delivered.
 
 An *incarnation* is one run of one writer, and has its own numbered segments. A writer never appends to another's file,
 so a crash can only leave a torn tail (`frames.py`).
@@ -27,6 +27,8 @@ EARLIER: Final = "earlier lives"
 KEPT_S_MAX: Final = 2.0
 """Maximum time that a response waits for its record. A disk that takes longer is considered hung."""
 AGAIN_S: Final = 1.0
+LINGER_S: Final = 0.05
+"""The time for which records that no response waits for are collected, so that successive ones share a sync."""
 GATHERING_TURNS: Final = 6
 """Event loop iterations for which a write waits to collect as many records as the previous write had.
 
@@ -61,6 +63,8 @@ class _Batch:
     sizes: dict[str, int] = field(default_factory=dict)
     """Total record size by account, in bytes."""
     waiting: list[Judged] = field(default_factory=list)
+    needed: trio.Event = field(default_factory=trio.Event)
+    """Set once a response or a task waits for the records."""
     judged: trio.Event = field(default_factory=trio.Event)
     refusal: str = ""
     """The error message if the write failed, or "" if the records are on disk."""
@@ -120,19 +124,20 @@ class Spool:
         return self._segment
 
     def put(self, account: str, record: bytes) -> None:
-        """Queues a record. The caller must use `kept` or `when_kept` before it sends the response."""
+        """Queues a record. The caller must then use `kept` or `when_kept`."""
         batch = self._batch
         batch.records.append(record)
         batch.sizes[account] = batch.sizes.get(account, 0) + len(record)
 
-    def when_kept(self, then: Judged) -> None:
+    def when_kept(self, then: Judged, *, lingers: bool = False) -> None:
         """The callback form of `kept`, which needs no waiting task. Call it right after `put`.
 
-        The writer task calls `then`, and exits if it raises.
+        With `lingers`, the write may be put off for `LINGER_S`. The writer task calls `then`, and exits if it raises.
         """
         batch = self._batch
-        if not batch.waiting:
-            self._comes.set()
+        self._comes.set()
+        if not lingers:
+            batch.needed.set()
         if batch.judged.is_set():
             then(batch.refusal)
         else:
@@ -144,6 +149,7 @@ class Spool:
         if not batch.records:
             return
         self._comes.set()
+        batch.needed.set()
         await batch.judged.wait()
         if batch.refusal:
             raise RecordNotDurable(batch.refusal, batch.written)
@@ -153,6 +159,7 @@ class Spool:
         under_way = None if self._under_way is None else self._under_way[0]
         for batch in (under_way, self._batch):
             if batch is not None and batch.records:
+                batch.needed.set()
                 await batch.judged.wait()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -169,6 +176,9 @@ class Spool:
                         await self._comes.wait()
                 else:
                     await self._comes.wait()
+                if not self._batch.needed.is_set():
+                    with trio.move_on_after(LINGER_S):
+                        await self._batch.needed.wait()
                 for _ in range(GATHERING_TURNS):
                     if len(self._batch.records) >= before:
                         break
@@ -265,7 +275,9 @@ class Spool:
         return self._segment
 
     async def close_segment(self) -> None:
-        """Waits until all records that were already on disk are in closed segments, unless the disk hangs."""
+        """Waits until the records of all responses so far are in closed segments, unless the disk hangs."""
+        if self._batch.waiting:
+            await self.finish()
         opened = self.cut()
         if self._is_writing and self._under_way is not None:
             await self._under_way[0].judged.wait()

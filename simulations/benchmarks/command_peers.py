@@ -95,11 +95,11 @@ def _age_jobs(age: str, key: str, folder: Path) -> Iterator[_Job]:
         part = os.urandom(min(size, _PART_BYTES))
         with plain.open("wb") as file:
             file.writelines(part for _ in range(size // len(part)))
-        encrypt = ["data", "encrypt-file", "--key", key, plain, ours]
+        encrypt: _Words = ["data", "encrypt-file", "--key", key, plain, ours]
         yield _Job(
             f"encrypt-file, {label}", encrypt, "age", [age, "-ei", identity, "-o", theirs, plain], (ours, theirs)
         )
-        decrypt = [age, "-di", identity, "-o", opened, theirs]
+        decrypt: _Words = [age, "-di", identity, "-o", opened, theirs]
         yield _Job(f"decrypt-file, {label}", ["data", "decrypt-file", ours, opened], "age", decrypt, (opened, opened))
 
 

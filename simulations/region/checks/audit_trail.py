@@ -20,7 +20,7 @@ from keycluster.cluster.state_machine.audit.journal import event_at, event_of
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
-from keycluster.node.audit.gate import Leave, Released
+from keycluster.node.audit.gate import Leave, Released, is_journaled
 from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.audit.spool import Judged, RecordNotDurable
 from keycluster.node.request_server import RequestServer
@@ -51,17 +51,20 @@ class AuditWatch:
         noted: list[tuple[str, int]] = []
         refusals = [""]  # A stack whose top is the spool's error for the responses being sent, or "".
 
-        def watched_when_kept(then: Judged) -> None:
+        def watched_when_kept(then: Judged, *, lingers: bool = False) -> None:
             def judged(refusal: str) -> None:
                 refusals.append(refusal)
                 then(refusal)
                 refusals.pop()
 
-            when_kept(judged)
+            when_kept(judged, lingers=lingers)
 
         def watched_note(answer: CallResult, caller: Caller, origin: RequestOrigin, request_id: str) -> bytes:
             event = note(answer, caller, origin, request_id)
-            noted.append((caller.account, trail._numbers[caller.account]))
+            if event and is_journaled(answer):  # The journal or a record must have it, as for any applied write.
+                self._changes[_text(event)] = answer.operation
+            else:
+                noted.append((caller.account, trail._numbers[caller.account]))
             return event
 
         def watched_pass_out(

@@ -5,17 +5,18 @@ from typing import Any
 import pytest
 import trio
 
-from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.commands import Caller, Receipt
 from keycluster.cluster.types import AccountId
+from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import InvalidSignatureException, KeyUnavailableException, ThrottlingException
-from keycluster.cluster.wire.operations import DecryptResponse
-from keycluster.node.audit.call_result import CallResult
+from keycluster.cluster.wire.operations import DecryptResponse, DisableKeyRequest, DisableKeyResponse
+from keycluster.node.audit.call_result import CallDetails, CallResult
 from keycluster.node.audit.gate import Gate
 from keycluster.node.audit.record import REFUSALS, RequestOrigin
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.refusals import EVERY_S, KINDS_MAX
 from keycluster.node.audit.spool import Judged, RecordNotDurable
-from tests.support.node.api.region import KeptAtOnce, pass_out
+from tests.support.node.api.region import KeptAtOnce, KeptByHand, pass_out
 
 CALLER = Caller(AccountId("111122223333"), "arn:aws:iam::111122223333:root", "AKIA", 1, "192.0.2.1")
 RESPONSE = DecryptResponse(key_id="", plaintext=b"", encryption_algorithm="SYMMETRIC_DEFAULT")
@@ -25,7 +26,7 @@ class Refusing(KeptAtOnce):
     async def kept(self) -> None:
         raise RecordNotDurable("the disk is full")
 
-    def when_kept(self, then: Judged) -> None:
+    def when_kept(self, then: Judged, *, lingers: bool = False) -> None:
         then("the disk is full")
 
 
@@ -76,3 +77,38 @@ async def test_kinds_of_refusals_are_bounded(autojump_clock: Any, nursery: trio.
     await trio.sleep(EVERY_S + 1)
     assert len(spool.records) == KINDS_MAX + 1
     assert sum(record.count for record in spool.records) == KINDS_MAX + 10
+
+
+def written(operation: str, request: Any, response: Any) -> CallResult:
+    receipt = Receipt(b"e" * 16, 1, CALLER.access_key_id, CALLER.source)
+    return CallResult(1, operation, CALLER, response, None, request, details=CallDetails(receipt=receipt))
+
+
+@pytest.mark.parametrize("refusal", ["", "the disk is full"])
+def test_a_write_leaves_at_once_but_stays_in_the_journal_until_its_record_is_synced(refusal: str) -> None:
+    spool, recorded, left = KeptByHand(), [], []
+    gate = Gate(AuditRecorder(spool, cluster_time=lambda: None), recorded=recorded.append)
+    answers = [written("DisableKey", DisableKeyRequest(key_id="k"), DisableKeyResponse())]
+    gate.pass_out(answers, RequestOrigin(), left.append)
+    assert (left, recorded) == ([answers], [])
+    [report] = spool.waiting
+    report(refusal)
+    assert recorded == ([] if refusal else [b"e" * 16])
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        CallResult(2, "Decrypt", CALLER, RESPONSE, None),
+        CallResult(2, "DisableKey", CALLER, None, KeyUnavailableException("gone")),
+        written("RotateDomainKey", admin.RotateDomainKeyRequest(), None),
+    ],
+    ids=["a use", "a failed write", "an operator's call"],
+)
+def test_what_the_journal_lacks_waits_even_beside_a_write(other: CallResult) -> None:
+    spool, left = KeptByHand(), []
+    answers = [other, written("DisableKey", DisableKeyRequest(key_id="k"), DisableKeyResponse())]
+    gate_of(spool).pass_out(answers, RequestOrigin(), left.append)
+    assert left == []
+    spool.sync()
+    assert left == [answers]

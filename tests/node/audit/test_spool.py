@@ -12,7 +12,15 @@ from hypothesis import strategies as st
 
 from keycluster.node.audit.frames import Damage, encode_frame, parse_segment_name, read_segment, segment_name
 from keycluster.node.audit.record import AuditRecord, RequestOrigin
-from keycluster.node.audit.spool import AGAIN_S, FREE_BYTES_MIN, HUNG_TEXT, KEPT_S_MAX, RecordNotDurable, Spool
+from keycluster.node.audit.spool import (
+    AGAIN_S,
+    FREE_BYTES_MIN,
+    HUNG_TEXT,
+    KEPT_S_MAX,
+    LINGER_S,
+    RecordNotDurable,
+    Spool,
+)
 from keycluster.simulations.disk import CrashDisk
 
 FOLDER = Path("/audit")
@@ -272,3 +280,26 @@ def test_any_bytes_are_read(content: bytes) -> None:
 @pytest.mark.parametrize("name", ["a-1", "1.spool", "a-x.spool", "a.heads", ".spool"])
 def test_other_files_are_no_segments(name: str) -> None:
     assert parse_segment_name(name) is None
+
+
+async def test_records_that_linger_share_a_sync_until_one_is_needed(nursery: trio.Nursery, autojump_clock: Any) -> None:
+    disk, told = CrashDisk(1), []
+    spool = Spool(FOLDER, incarnation="a", disk=disk)
+    await nursery.start(spool.run)
+    works = disk.counts.works
+
+    async def linger(*numbers: int) -> None:
+        for number in numbers:
+            put(spool, number)
+            spool.when_kept(told.append, lingers=True)
+            await trio.sleep(LINGER_S / 4)
+
+    await linger(1, 2, 3)
+    assert told == []
+    await trio.sleep(LINGER_S / 2)
+    assert (told, on_disk(disk), disk.counts.works - works) == ([""] * 3, [1, 2, 3], 1)
+    for number, hurry in enumerate((spool.kept, spool.finish, spool.close_segment), 4):
+        await linger(number)
+        with trio.fail_after(LINGER_S / 4):
+            await hurry()
+        assert on_disk(disk)[-1] == number

@@ -133,7 +133,7 @@ class KeptAtOnce:
     async def kept(self) -> None:
         await trio.lowlevel.checkpoint()
 
-    def when_kept(self, then: Judged) -> None:
+    def when_kept(self, then: Judged, *, lingers: bool = False) -> None:
         then("")
 
 
@@ -144,7 +144,7 @@ class KeptByHand(KeptAtOnce):
         super().__init__()
         self.waiting: list[Judged] = []
 
-    def when_kept(self, then: Judged) -> None:
+    def when_kept(self, then: Judged, *, lingers: bool = False) -> None:
         self.waiting.append(then)
 
     def sync(self) -> None:
