@@ -1404,6 +1404,7 @@ class Operations(Calls):
         *,
         lookup_attributes: Sequence[trail.LookupAttribute] | None = None,
         key: str | None = None,
+        billed_key_only: bool | None = None,
         principal: str | None = None,
         own_calls_only: bool | None = None,
         total_of: str | None = None,
@@ -1430,6 +1431,7 @@ class Operations(Calls):
         request = trail.LookupEventsRequest(
             lookup_attributes=members(lookup_attributes),
             key=key,
+            billed_key_only=billed_key_only,
             principal=principal,
             own_calls_only=own_calls_only,
             total_of=total_of,

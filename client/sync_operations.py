@@ -1411,6 +1411,7 @@ class SyncOperations(BlockingMethods[Operations]):
         *,
         lookup_attributes: Sequence[trail.LookupAttribute] | None = None,
         key: str | None = None,
+        billed_key_only: bool | None = None,
         principal: str | None = None,
         own_calls_only: bool | None = None,
         total_of: str | None = None,
@@ -1438,6 +1439,7 @@ class SyncOperations(BlockingMethods[Operations]):
             lambda client: client.lookup_events(
                 lookup_attributes=lookup_attributes,
                 key=key,
+                billed_key_only=billed_key_only,
                 principal=principal,
                 own_calls_only=own_calls_only,
                 total_of=total_of,

@@ -33,6 +33,9 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     """CloudTrail's filters: up to eight, or one in the AWS API."""
     key: FilterText | None = None
     """A key id or ARN, or an alias, which stands for every key that it points to or has pointed to."""
+    billed_key_only: bool | None = None
+    """With `key`: leaves out the calls that count for another key, such as a ReEncrypt from this one. A node of release
+    0.6.0 ignores it."""
     principal: FilterText | None = None
     """An account, an access key id, `root`, `user/NAME`, `role/NAME`, `assumed-role/ROLE/SESSION`, an ARN, or
     `web-identity/SUBJECT`. A caller includes the sessions that descend from it, and a user its other names."""

@@ -89,6 +89,22 @@ def test_usage_is_current_agrees_with_its_export_and_links_to_its_calls(site, co
     assert browser.get(re.sub(r"counted=[^&]+", "counted=1", export)).path == "/usage"
 
 
+@pytest.mark.parametrize("no_summaries", [False, True])
+def test_a_re_encrypt_is_billed_only_for_its_destination(company, no_summaries):
+    account, (source, destination), _ = company
+
+    def count(**filters):
+        filters |= {"operation": "ReEncrypt", "no_summaries": no_summaries}
+        totals = account.client.lookup_events(**filters, group_by_caller=True, group_by_role=True).callers
+        found = len(account.client.lookup_events(**filters).events)
+        assert len(totals) == found
+        return found
+
+    names = (source, "alias/orders", destination, None)
+    assert [count(key=name) for name in names] == [1, 1, 1, 1]
+    assert [count(key=name, billed_key_only=True) for name in names] == [0, 0, 1, 1]
+
+
 def test_later_changes_are_later_than_the_denial(site):
     account = site.new_account()
     key = account.client.create_key().key_metadata.key_id

@@ -55,7 +55,7 @@ def _billed(page: Page, report: GetUsageResponse) -> dict[str, str]:
     year, month = map(int, report.month.split("-"))
     last = f"{report.month}-{monthrange(year, month)[1]}T23:59:59"
     period = {"from": f"{report.month}-01T00:00", "to": min(last, timestamp(report.status.computed_at or 0, SECOND))}
-    return {"principal": page.caller.account, "operation": "kms:*", "console": "on", **period}
+    return {"billed": "on", "principal": page.caller.account, "operation": "kms:*", "console": "on", **period}
 
 
 async def _aliases(page: Page) -> dict[str, list[str]]:

@@ -86,6 +86,8 @@ class Query:
     """Match only the records with this `Event.total`."""
     untraced: bool = False
     """Match only sessions' records that lack a complete origin."""
+    billed_key_only: bool = False
+    """Match `key` only against `Event.key`, for which a bill counts the call."""
 
     @property
     def words(self) -> list[bytes]:
@@ -195,14 +197,17 @@ class QueryFilter:
     def _names_resource(self, wanted: IamResource, event: Event) -> bool:
         return any(wanted.includes(one) or one.unique_id in self._question.resource_ids for one in iam_resources(event))
 
+    def _key_names(self, event: Event) -> Iterable[str]:
+        return (event.key,) if self._question.billed_key_only else event.key_names()
+
     def _names_key_of_alias(self, event: Event) -> bool:
         place = event.aws_region, event.recipient_account_id
-        return bool(self._keys) and any(_located(fold(name), place) in self._keys for name in event.key_names())
+        return bool(self._keys) and any(_located(fold(name), place) in self._keys for name in self._key_names(event))
 
     def _names_key(self, event: Event) -> bool:
         """Whether the record refers to the key. A key id or alias also matches its ARN, and vice versa."""
         short = self._short_key
-        names = set(map(fold, event.key_names()))
+        names = set(map(fold, self._key_names(event)))
         if short == self._key:
             return short in names or any(short_name(name) == short for name in names)
         _, _, region, account, _ = Arn.of(self._key)

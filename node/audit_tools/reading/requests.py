@@ -34,6 +34,7 @@ def query_of(request: LookupEventsRequest) -> Query:
     query = Query(
         period=Period(begin, end),
         key=request.key or "",
+        billed_key_only=bool(request.key and request.billed_key_only),
         caller=request.principal or "",
         own_calls_only=bool(request.own_calls_only),
         total=tuple(filter(None, (request.total_of, request.started_by))),

@@ -63,7 +63,9 @@ class SummaryFilter:
                 total=query.total,
             )
         )
-        self._target = QueryFilter(Query(key=query.key, keys=query.keys, attributes=attributes))
+        self._target = QueryFilter(
+            Query(key=query.key, keys=query.keys, billed_key_only=query.billed_key_only, attributes=attributes)
+        )
         names = (query.key, *query.keys) if query.key else [text for name, text in attributes if name == RESOURCE_NAME]
         self.key_endings = [_JSON.encode(short_name(fold(name)))[1:] for name in names]
         """JSON strings without their opening quote, in lower case."""

@@ -26,6 +26,8 @@ def company_of(site):
     second = iam.create_access_key(user_name="alice").access_key
     callers = [leaked, Credentials(second.access_key_id, second.secret_access_key), bob]
     callers += [session_of(site, each, role, "same-name") for each in tuple(callers)]
+    blob = account.client.encrypt(key_id=keys[0], plaintext=b"x").ciphertext_blob
+    account.client.re_encrypt(ciphertext_blob=blob, destination_key_id=keys[1])  # Names both keys, and counts for one.
     for number, credentials in enumerate(callers):
         client = site.client(credentials)
         for call in range(2 * number + 1):
