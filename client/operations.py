@@ -1269,12 +1269,15 @@ class Operations(Calls):
         self,
         *,
         role_name: str | None = None,
+        access_key_id: str | None = None,
         limit: int | None = None,
         marker: str | None = None,
         timeout: float | None = None,
     ) -> access.ListRoleSessionsResponse:
         """Lists a role's or the account's sessions (paginated)."""
-        request = access.ListRoleSessionsRequest(role_name=role_name, limit=limit, marker=marker)
+        request = access.ListRoleSessionsRequest(
+            role_name=role_name, access_key_id=access_key_id, limit=limit, marker=marker
+        )
         return await self._call(_LIST_ROLE_SESSIONS, request, timeout)
 
     async def revoke_role_sessions(

@@ -1261,13 +1261,16 @@ class SyncOperations(BlockingMethods[Operations]):
         self,
         *,
         role_name: str | None = None,
+        access_key_id: str | None = None,
         limit: int | None = None,
         marker: str | None = None,
         timeout: float | None = None,
     ) -> access.ListRoleSessionsResponse:
         """Lists a role's or the account's sessions (paginated)."""
         return self._run(
-            lambda client: client.list_role_sessions(role_name=role_name, limit=limit, marker=marker, timeout=timeout),
+            lambda client: client.list_role_sessions(
+                role_name=role_name, access_key_id=access_key_id, limit=limit, marker=marker, timeout=timeout
+            ),
             timeout,
         )
 

@@ -425,6 +425,9 @@ class GetAuthorizationDetailsResponse(Shape, frozen=True, kw_only=True):
 class ListRoleSessionsRequest(Shape, frozen=True, kw_only=True):
     role_name: RoleNameText | None = None
     """The role whose sessions to list. If absent, all of the account's, including those from GetSessionToken."""
+    access_key_id: Annotated[str, Length(16, 128), Pattern(r"^[A-Za-z0-9_]+$")] | None = None
+    """Instead of `role_name`: lists only this session, also if the caller started it in another account. A node of
+    release 0.6.0 ignores it."""
     limit: Annotated[int, Range(1, 1000)] | None = None
     """A page has at most 100 sessions. It may have fewer than `limit`, or none, and still not be the last."""
     marker: Annotated[str, Length(1, 64), Pattern(r"^[A-Z2-7]+$")] | None = None

@@ -60,6 +60,8 @@ class Change:
     template: str = "change/review.html"
     values: Callable[[], Awaitable[Mapping[str, Any]]] | None = None
     """Loads further values for `template`."""
+    check: Callable[[], Awaitable[object]] | None = None
+    """Asks the region whether `apply` must fail, and raises its error. Only the review calls it."""
 
     @property
     def seen(self) -> str:
@@ -126,6 +128,8 @@ async def _show(plan: Plan, form: Handler | None, page: Page) -> Response:
 
 async def _review(plan: Plan, page: Page) -> Response:
     planned = await plan(page)
+    if planned.check is not None:
+        await planned.check()
     values = {} if planned.values is None else await planned.values()
     return page.render(planned.template, change=planned, is_stale=planned.conflicts_with(page.form), **values)
 

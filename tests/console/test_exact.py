@@ -120,6 +120,52 @@ def test_a_review_refuses_a_name_that_the_api_rejects(account, browser):
 
 
 @slow
+def test_a_review_refuses_a_grant_that_the_region_rejects(account, browser):
+    account.user("bob")
+    key, signer = new_key(account), new_key(account, key_spec="ECC_NIST_P256", key_usage="SIGN_VERIFY")
+
+    def review(key, pairs):
+        context = "\n".join(f"name{number}=value" for number in range(pairs))
+        return browser.get(f"/keys/{key}/grants").submit("Create grant", grantee="bob", context=context)
+
+    assert "at most 8 encryption context pairs" in checked(review(key, 9), 400).text
+    assert "constraints are not supported" in checked(review(signer, 1), 400).text
+    accepted = checked(review(key, 8))
+    assert not account.client.list_grants(key_id=key).grants
+    accepted.confirm()
+    assert len(account.client.list_grants(key_id=key).grants) == 1
+
+
+@slow
+def test_a_review_refuses_to_revoke_a_missing_session(site, account, browser):
+    def review(session):
+        return browser.get("/identities/sessions/revoke", session=session)
+
+    assert "no valid session" in checked(review("ASIA" + "A" * 16), 404).text
+    assert "at least 16" in checked(review("ASIA"), 400).text
+
+    # A caller may revoke a session that it has started in another account.
+    other, trust = site.new_account(), trust_policy({"AWS": account.id})
+    role = other.client.iam.create_role(role_name="guest", assume_role_policy_document=trust).role.arn
+    alice = account.user("alice", allow(["sts:AssumeRole", "iam:*"]))
+    session = site.client(alice).sts.assume_role(role_arn=role, role_session_name="visit").credentials.access_key_id
+    checked(review(session), 404)
+    browser = site.log_in(alice)
+    assert "The session is revoked" in checked(review(session)).confirm().text
+    checked(review(session), 404)
+
+
+@slow
+def test_a_review_refuses_a_malformed_policy(site, account, browser):
+    account.user("bob")
+    malformed = policy(allow("kms:Encrypt") | {"Effect": "Permit"})
+    inline = browser.get("/identities/users/bob/policy").submit("Save policy", policy_name="p", document=malformed)
+    assert "Effect" in checked(inline, 400).text
+    assert "Nothing is changed until you confirm" not in inline.text
+    checked(site.log_in(site.operator.root).post("/accounts/new", name="malformed", trust_policy=malformed), 400)
+
+
+@slow
 def test_a_review_refuses_a_third_access_key(account, browser):
     account.user("bob")
     account.client.iam.create_access_key(user_name="bob")

@@ -245,31 +245,38 @@ def revoke_role_sessions(transition: Transition, body: RevokeRoleSessions) -> Re
 def _find_session(transition: Transition, access_key_id: str) -> tuple[str, AccessKeyRecord]:
     """Returns the ARN of a session's role, user or root, and the session, if the caller may revoke it."""
     state, partition, account = transition.state, transition.region.partition, transition.caller.account
-    session = load_access_key(state, access_key_id)
-    if session is not None and _is_revocable(transition, session):
+    session = revocable_session(state, transition.caller, access_key_id, transition.now, transition.version)
+    if session is not None:
         owner = owner_of(state, session)
         arn = session.principal if owner is None else holder_arn(partition, owner)
         if transition.caller.access_key_id in sessions.sources_of(session):
             transition.authorised.append(arn)
             transition.clearances += 1
             return arn, session
-        if session.account == account:
-            values = (
-                NO_VALUES
-                if owner is None or transition.version < features.IMPLICIT_TAG_CONDITIONS.since
-                else identity_values(owner)
-            )
-            transition.authorise_on(arn, _REVOKE, values)
-            return arn, session
+        values = (
+            NO_VALUES
+            if owner is None or transition.version < features.IMPLICIT_TAG_CONDITIONS.since
+            else identity_values(owner)
+        )
+        transition.authorise_on(arn, _REVOKE, values)
+        return arn, session
     transition.authorise_on(f"arn:{partition}:iam::{account}:role/", _REVOKE)
     raise NoSuchEntityException(
         f"The account has no session with the access key id {access_key_id}. It may have expired or been revoked."
     )
 
 
-def _is_revocable(transition: Transition, session: AccessKeyRecord) -> bool:
-    is_listed = sessions.is_role_session(session) or transition.version >= features.SESSION_TOKEN_REVOCATION.since
-    return is_listed and session.expires > transition.now and still_stands(transition.state, session)
+def revocable_session(
+    state: StateReader, caller: Caller, access_key_id: str, now: ClusterTime, version: int
+) -> AccessKeyRecord | None:
+    """Returns the live session with this id, if it is in the caller's account or the caller's credential started it."""
+    if (session := load_access_key(state, access_key_id)) is None:
+        return None
+    is_listed = sessions.is_role_session(session) or version >= features.SESSION_TOKEN_REVOCATION.since
+    if not (is_listed and session.expires > now and still_stands(state, session)):
+        return None
+    is_callers = session.account == caller.account or caller.access_key_id in sessions.sources_of(session)
+    return session if is_callers else None
 
 
 def _named_role(state: StateReader, region: RegionRecord, arn: str) -> RoleRecord | None:

@@ -26,7 +26,12 @@ from keycluster.client import errors
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.iam.services import linked_role, managed_alias
-from keycluster.console.policy_risks import condition_warnings, identity_policy_risks, trust_policy_risks
+from keycluster.console.policy_risks import (
+    check_new_policy,
+    condition_warnings,
+    identity_policy_risks,
+    trust_policy_risks,
+)
 from keycluster.reports import last_use
 from keycluster.reports.access_reports import policy_preview, policy_risks
 from keycluster.reports.command_lines import command
@@ -110,6 +115,7 @@ def _with_new_policy(look_up: _Lookup) -> _Lookup:
         if not options.dry_run:
             return impact
         text = await document_of(client, options)
+        check_new_policy(text, PolicyKind.IDENTITY)
         warnings = await condition_warnings(client, text, PolicyKind.IDENTITY)
         return replace(impact, risks=(*impact.risks, *identity_policy_risks(text), *warnings))
 
@@ -126,14 +132,8 @@ async def _replace_trust_policy(client: KeyClient, options: _Options) -> Impact:
 
 async def _revoke_sessions(client: KeyClient, options: _Options) -> Impact:
     session = options.access_key_id
-
-    async def is_valid() -> bool:
-        pages = client.paginate(client.list_role_sessions)
-        return session in {each.access_key_id async for page in pages for each in page.sessions}
-
-    # The listing can be long, so it must not hold up a real revocation.
-    if session and options.dry_run and await if_allowed(is_valid()) is False:
-        raise CommandFailed(f"the account has no valid session {session}")
+    if session and options.dry_run:
+        await identities.check_session(client, session)
     return await identities.revoke_sessions(client, session=session, role=role_name(options.role))
 
 

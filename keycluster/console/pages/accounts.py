@@ -10,6 +10,7 @@ from typing import Final
 from starlette.responses import Response
 
 from keycluster.client import errors
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.wire.admin import AccountEntry
 from keycluster.cluster.wire.admin.account_lifecycle import ACCOUNT_NAME
 from keycluster.console.changes import Change, change
@@ -18,6 +19,7 @@ from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page, Section
+from keycluster.console.policy_risks import check_new_policy
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import PERMANENT, Impact
 from keycluster.reports.impacts import accounts as impacts
@@ -118,6 +120,8 @@ async def _creation_form(page: Page) -> Response:
 @change(SECTION, "/accounts/new", form=_creation_form, scopes=SCOPES["create"])
 async def create(page: Page) -> Change:
     name, trust_policy = _new_name(page), page.form.text("trust_policy")
+    if trust_policy:
+        check_new_policy(trust_policy, PolicyKind.TRUST)
 
     async def apply() -> Done:
         created = await page.client.create_account(name=name, trust_policy=trust_policy or None)

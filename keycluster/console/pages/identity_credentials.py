@@ -106,4 +106,6 @@ async def revoke(page: Page) -> Change:
     else:
         shown, done = command("iam session revoke", session), Done("/identities/sessions", "The session is revoked.")
     apply = partial(page.client.revoke_role_sessions, access_key_id=session, role_name=role)
-    return Change("Revoke sessions" if role else "Revoke session", impact, shown, apply, done, is_destructive=True)
+    check = partial(impacts.check_session, page.client, session) if session else None
+    button = "Revoke sessions" if role else "Revoke session"
+    return Change(button, impact, shown, apply, done, is_destructive=True, check=check)

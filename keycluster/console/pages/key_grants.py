@@ -1,12 +1,14 @@
 """A key's grants."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from starlette.responses import Response
 
+from keycluster.client.errors import DryRunOperationException
 from keycluster.cluster.wire.operations import CreateGrantRequest, GrantConstraints, GrantListEntry
 from keycluster.console.changes import Change, change, check_fields
 from keycluster.console.drafts import Done
@@ -69,15 +71,21 @@ async def create_grant(page: Page) -> Change:
     outside = outside_risks(page, grantee)
     access = GivenAccess(page, [grantee], [f"kms:{each}" for each in operations], key, context)
     done = Done(url("/keys", key, "grants"), "The grant is created.")
+    create = partial(
+        page.client.create_grant,
+        key_id=key,
+        grantee_principal=grantee,
+        operations=operations,
+        name=name,
+        constraints=GrantConstraints(encryption_context_subset=context) if context else None,
+    )
+
+    async def check() -> None:
+        with suppress(DryRunOperationException):
+            await create(dry_run=True)
 
     async def apply() -> Done:
-        await page.client.create_grant(
-            key_id=key,
-            grantee_principal=grantee,
-            operations=operations,
-            name=name,
-            constraints=GrantConstraints(encryption_context_subset=context) if context else None,
-        )
+        await create()
         if outside:
             return replace(done, warning="The access wasn't checked, because the other account's policies are hidden.")
         return await access.checked(done)
@@ -92,7 +100,8 @@ async def create_grant(page: Page) -> Change:
     facts.append(("Encryption context", ", ".join(pair_words(context)) or "Any"))
     facts += [("Name", name)] if name else []
     shown = command("grant create", key, grantee, allow=",".join(operations), name=name, context=pair_words(context))
-    return Change("Create grant", impact, shown, apply, done, facts=await key_facts(page, "CreateGrant") + facts)
+    facts = await key_facts(page, "CreateGrant") + facts
+    return Change("Create grant", impact, shown, apply, done, facts=facts, check=check)
 
 
 @change(SECTION, "/keys/{key_id}/grants/{grant_id}/revoke")

@@ -9,7 +9,7 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.iam.session_rows import BATCH
 from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire import access, iam, sts
-from keycluster.cluster.wire.errors import KMSInternalException
+from keycluster.cluster.wire.errors import KMSInternalException, ValidationException
 from keycluster.node.api.revoked_connections import RevokedConnectionCloser
 from keycluster.node.operations.maintenance import Maintenance
 from tests.support.applying_context import ApplyingContext
@@ -42,6 +42,18 @@ def test_list_has_the_live_sessions_of_the_account_or_role() -> None:
     assert listed(region) == listed(region, limit=2) == sorted(live["a"] + live["b"])
     assert listed(region, role_name="b", limit=1) == sorted(live["b"])
     assert listed(region, caller=machine.other) == []
+
+
+def test_list_finds_one_live_session_by_its_id() -> None:
+    machine = SessionMachine()
+    live, expired = (machine.assume("a", machine.alice, seconds=seconds).access_key_id for seconds in (3600, 900))
+    machine.pass_time(900)
+    region = ApplyingContext(machine)
+    assert listed(region, access_key_id=live) == [live]
+    assert listed(region, access_key_id=expired) == listed(region, access_key_id=machine.alice.access_key_id) == []
+    assert listed(region, access_key_id=live, caller=machine.other) == []
+    with pytest.raises(ValidationException):
+        listed(region, access_key_id=live, role_name="b")
 
 
 async def test_leader_indexes_old_sessions_and_deletes_revoked_ones_in_one_round() -> None:
