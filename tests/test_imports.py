@@ -10,6 +10,7 @@ import pytest
 
 from keycluster.cli.tree import MODULES
 from tests.support.paths import TESTS
+from tests.support.region.upgrade_region import Release
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +46,14 @@ def test_measurements_can_be_imported():
     assert paths
     for path in paths:
         runpy.run_path(str(path))
+
+
+def test_measurements_name_only_releases_that_upgrade_tests_run():
+    """Importing a measurement doesn't evaluate the names inside its functions."""
+    for path in (TESTS.parent / "simulations/benchmarks/measurements").glob("*.py"):
+        text = path.read_text()
+        assert set(re.findall(r"\bRelease\.(\w+)", text)) <= set(Release.__members__), path.name
+        assert set(re.findall(r'released_python\("(.+?)"', text)) <= set(Release), path.name
 
 
 def test_installed_package_needs_no_tests():

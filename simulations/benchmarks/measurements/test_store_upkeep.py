@@ -1,17 +1,13 @@
-"""Measures the cost of detecting damage with 100,000 keys: on reads and writes, in a verification and in a rewrite."""
+"""Measures the cost of detecting damage with 100,000 keys: at start-up, in a verification and in a rewrite."""
 
-import json
 import multiprocessing
 import os
 import re
-import shutil
 import signal
 import time
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
-from functools import cache, partial
+from functools import partial
 from itertools import cycle
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -20,11 +16,9 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from keycluster import KeyClient
-from keycluster.simulations.benchmarks.ready_made import native_unit
 from tests.support.region import upgrade_region
 from tests.support.region.encrypt_probe import start_probe
-from tests.support.region.rate_comparison import ClosedLoop, compare
-from tests.support.region.upgrade_region import HERE, Release, UpgradeRegion, free_port
+from tests.support.region.upgrade_region import HERE, Release, UpgradeRegion
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
@@ -34,15 +28,13 @@ SETTLE_S = 45  # Nodes that have just joined are still busy, which would raise t
 
 
 @pytest.fixture
-def regions(tmp_path, monkeypatch):
+def region(tmp_path, monkeypatch):
     monkeypatch.setattr(upgrade_region, "WAIT_S_MAX", WAIT_S_MAX)
     monkeypatch.setattr(UpgradeRegion, "node_script", HERE / "upkeep_on_signal.py")
-    both = UpgradeRegion(tmp_path / "earlier"), UpgradeRegion(tmp_path / "today")
-    for region in both:
-        region.settings = "[serve]\nprocesses = 1\n"
-    yield both
-    for region in both:
-        region.end()
+    region = UpgradeRegion(tmp_path)
+    region.settings = "[serve]\nprocesses = 1\n"
+    yield region
+    region.end()
 
 
 async def create_keys(client, count):
@@ -57,52 +49,20 @@ async def create_keys(client, count):
     return keys
 
 
-async def fill_both(earlier, today):
-    """Creates the keys with release 0.4.0, and starts a copy of that node with this checkout."""
-    earlier.folder.mkdir()
-    await earlier.found(Release.FOURTH, "a1")
-    async with earlier.client() as client:
+async def fill(region):
+    """Creates the keys on one node, and restarts it."""
+    await region.found(Release.TODAYS, "a1")
+    async with region.client() as client:
         account = (await client.sts.get_caller_identity()).account
         await client.set_account_quota(account=account, keys_max=KEYS + 10_000)
         keys = await create_keys(client, KEYS)
         await client.deliver_audit_records(timeout=WAIT_S_MAX)
-    earlier.stop("a1")
-    shutil.copytree(earlier.folder, today.folder)
-    other_port = cache(lambda _port: str(free_port()))
-    for file in (today.endpoints, today.folder / "a1/node.toml"):
-        file.write_text(re.sub(r'(?<=\d:)\d+(?=")', lambda port: other_port(port[0]), file.read_text()))
-    for region, release in ((earlier, Release.FOURTH), (today, Release.TODAYS)):
-        began = time.perf_counter()
-        region.start("a1", release)
-        await region.until_serves("a1")
-        print(f"{region.folder.name}: starts in {time.perf_counter() - began:.1f} s")
+    region.stop("a1")
+    began = time.perf_counter()
+    region.start("a1", Release.TODAYS)
+    await region.until_serves("a1")
+    print(f"{KEYS:,} keys: starts in {time.perf_counter() - began:.1f} s")
     return keys
-
-
-def encrypt_rates(regions, keys):
-    """Returns the ratio of the rates with one cached key, and with each key's first use."""
-    with ExitStack() as stack:
-        loads = [ClosedLoop(as_dev_region(region), "Encrypt", "native", 64, stack) for region in regions]
-        cached = compare(*loads, rounds=240)
-        for load in loads:
-            load.requests = cycle([native_unit("Encrypt", key) for key in keys[:40_000]])
-        return cached, compare(*loads, rounds=120)
-
-
-def as_dev_region(region):
-    content = json.loads(region.endpoints.read_text())
-    node = content["regions"]["on-prem-1"]["nodes"][0] | {"pid": region.runs["a1"][-1].process.pid}
-    return SimpleNamespace(endpoints_file=region.endpoints, endpoints=lambda: content, first_node=lambda: node)
-
-
-async def create_key_rate(earlier, today):
-    async with earlier.client() as old, today.client() as new:
-        seconds = {old: 0, new: 0}
-        for client in (old, new, new, old) * 8:
-            began = time.perf_counter()
-            await create_keys(client, 256)
-            seconds[client] += time.perf_counter() - began
-    return seconds[old] / seconds[new]
 
 
 async def daily_work(region, name, event, count):
@@ -180,21 +140,13 @@ async def rewrite_under_load(region, key_id):
 
 
 @pytest.mark.timeout(3_600)
-async def test_the_cost_of_detecting_damage(regions):
-    earlier, today = regions
-    keys = await fill_both(earlier, today)
-    cached, uncached = await trio.to_thread.run_sync(encrypt_rates, regions, keys)
-    print(f"{KEYS:,} keys, against 0.4.0. Encrypt: {cached}; with cache misses: {uncached}")
-    print(f"CreateKey: {await create_key_rate(earlier, today):.2f} of the rate")
-    earlier.kill("a1")
-    async with today.client() as client:
-        await client.deliver_audit_records(timeout=WAIT_S_MAX)
+async def test_the_cost_of_detecting_damage(region):
+    keys = await fill(region)
     for name in ("b1", "c1"):
-        token = today.token(Release.TODAYS, name)
-        today.configure(name)
-        await today.join(name, Release.TODAYS, token)
+        token = region.token(Release.TODAYS, name)
+        region.configure(name)
+        await region.join(name, Release.TODAYS, token)
     await trio.sleep(SETTLE_S)
-    slowdown = await verification_slowdown(today)
-    await rewrite_under_load(today, keys[0])
-    assert cached.rate >= 0.95
+    slowdown = await verification_slowdown(region)
+    await rewrite_under_load(region, keys[0])
     assert slowdown <= 3
