@@ -97,9 +97,9 @@ def _age_jobs(age: str, key: str, folder: Path) -> Iterator[_Job]:
             file.writelines(part for _ in range(size // len(part)))
         encrypt: _Words = ["data", "encrypt-file", "--key", key, plain, ours]
         yield _Job(
-            f"encrypt-file, {label}", encrypt, "age", [age, "-ei", identity, "-o", theirs, plain], (ours, theirs)
+            f"encrypt-file, {label}", encrypt, "age", [age, "-e", "-i", identity, "-o", theirs, plain], (ours, theirs)
         )
-        decrypt: _Words = [age, "-di", identity, "-o", opened, theirs]
+        decrypt: _Words = [age, "-d", "-i", identity, "-o", opened, theirs]
         yield _Job(f"decrypt-file, {label}", ["data", "decrypt-file", ours, opened], "age", decrypt, (opened, opened))
 
 
