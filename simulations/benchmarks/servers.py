@@ -18,7 +18,7 @@ from keycluster.client.credentials import Credentials
 from keycluster.node.system.resources import usable_cores
 from keycluster.simulations.benchmarks.http_load import HttpLoad, call, client_tls, send_for
 from keycluster.simulations.benchmarks.light import connect
-from keycluster.simulations.benchmarks.processes import HOST, REGION, START_S_MAX, processor_seconds, region
+from keycluster.simulations.benchmarks.processes import HOST, REGION, START_S_MAX, Region, processor_seconds, region
 from keycluster.simulations.benchmarks.ready_made import aws_request
 from keycluster.simulations.workload.aws_http import encode_request, signed_headers
 
@@ -117,14 +117,14 @@ def default_processes() -> int:
 def keycluster_node(name: str, folder: Path, *, processes: int, tls: bool = False) -> Iterator[KmsServer]:
     """Runs a region of one node."""
     with region(folder, nodes=1, processes=processes, tls=tls) as ours:
-        endpoints = ours.endpoints()
-        yield KmsServer(
-            name,
-            ours.server_pids(),
-            ours.first_node()["aws"].partition("://")[2],
-            client_tls() if tls else None,
-            Credentials(endpoints["access_key_id"], endpoints["secret_access_key"]),
-        )
+        yield kms_server(name, ours)
+
+
+def kms_server(name: str, running: Region) -> KmsServer:
+    """Returns the AWS API of a region's first node."""
+    endpoints, (scheme, _, address) = running.endpoints(), running.first_node()["aws"].partition("://")
+    credentials = Credentials(endpoints["access_key_id"], endpoints["secret_access_key"])
+    return KmsServer(name, running.server_pids(), address, client_tls() if scheme == "https" else None, credentials)
 
 
 def free_port() -> int:

@@ -1,20 +1,25 @@
 """Measures the data plane at this checkout and at an earlier commit in turns, to show the effect of a change."""
 
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, chdir
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 from unittest.mock import patch
 
 import pytest
 
 from keycluster import Credentials, SyncKeyClient, read_endpoints
+from keycluster.simulations.benchmarks.http_load import HttpLoad
+from keycluster.simulations.benchmarks.peer_requests import KmsRequests
 from keycluster.simulations.benchmarks.processes import Region, region
+from keycluster.simulations.benchmarks.servers import kms_server
 from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, policy
 from tests.support.region.rate_comparison import ClosedLoop, compare
-from tests.support.released import unpack
+from tests.support.released import COMMITS, released_python, unpack
 
 COMMIT = os.environ.get("KEYCLUSTER_BESIDE")
 pytestmark = pytest.mark.skipif(not COMMIT, reason="a measurement: KEYCLUSTER_BESIDE=COMMIT")
@@ -24,11 +29,19 @@ RATE_MIN = 0.97
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Region]]:
-    """Starts two single-process nodes: one from the earlier commit (not compiled), and one from this checkout."""
+    """Starts two single-process nodes: one from the earlier commit (not compiled), and one from this checkout.
+
+    A release, such as 0.6.0, runs with its own Python and libraries.
+    """
     folder: Path = tmp_path_factory.mktemp("beside")
-    unpack(COMMIT, folder / "source")
     with ExitStack() as stack:
-        with chdir(folder / "source"), patch.dict(os.environ, PYTHONPATH=str(folder / "source")):
+        with ExitStack() as starting:
+            if COMMIT in COMMITS:
+                starting.enter_context(patch.object(sys, "executable", str(released_python(COMMIT))))
+            else:
+                unpack(COMMIT, folder / "source")
+                starting.enter_context(chdir(folder / "source"))
+                starting.enter_context(patch.dict(os.environ, PYTHONPATH=str(folder / "source")))
             earlier = stack.enter_context(region(folder / "earlier", nodes=1))
         yield [earlier, stack.enter_context(region(folder / "today", nodes=1))]
 
@@ -42,6 +55,18 @@ def test_the_rate_is_as_before(nodes: list[Region], operation: str, api: str, co
         ratios = compare(*loads, rounds=ROUNDS)
     print(f"\n{operation}, {api} API, against {COMMIT}: {ratios}")
     assert ratios.rate >= RATE_MIN
+
+
+@pytest.mark.timeout(120 + ROUNDS)
+def test_a_lone_write_is_no_slower(nodes: list[Region]) -> None:
+    servers = [(server, KmsRequests(server)) for server in (kms_server("node", node) for node in nodes)]
+    for operation in ("CreateKey", "AssumeRole", "PutRolePolicy"):
+        loads = [(server, HttpLoad(server.address, requests.of(operation).__next__)) for server, requests in servers]
+        rounds = [[server.measure(load, 0.15) for server, load in loads] for _ in range(ROUNDS // 12)]
+        rate = median(now.per_s / then.per_s for then, now in rounds)
+        cpu_time = median(now.processor_us / then.processor_us for then, now in rounds)
+        print(f"\nA lone {operation} against {COMMIT}: {1 / rate:.2f} of the latency, {cpu_time:.2f} of the CPU time")
+        assert rate >= RATE_MIN
 
 
 def chained_session(node: Region, name: str) -> Credentials:
