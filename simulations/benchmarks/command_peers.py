@@ -1,6 +1,7 @@
 """`keycluster test bench --peers`: times whole commands, beside Vault's command line and beside age."""
 
 import os
+import resource
 import shutil
 import statistics
 import subprocess
@@ -121,9 +122,14 @@ def _compare(job: _Job, variables: Mapping[str, str], rounds: int, tell: Callabl
 
 
 def _run(command: _Words, variables: Mapping[str, str]) -> Cost:
-    before, began = os.times(), time.perf_counter()
+    used, began = _children_seconds(), time.perf_counter()
     done = subprocess.run(command, env=variables, input=b"secret", capture_output=True, check=False)  # noqa: S603
-    wall_s, after = time.perf_counter() - began, os.times()
+    cost = Cost(time.perf_counter() - began, _children_seconds() - used)
     if done.returncode:
         raise ServerFailed(f"{Path(command[0]).name} failed: {done.stderr.decode(errors='replace')[:200]!r}")
-    return Cost(wall_s, after.children_user + after.children_system - before.children_user - before.children_system)
+    return cost
+
+
+def _children_seconds() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime

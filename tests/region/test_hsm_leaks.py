@@ -1,6 +1,6 @@
 """Applications' repeated calls leave nothing behind in HSM nodes, `HsmClient` or the PKCS #11 library.
 
-No path deletes keys: each deletion leaves a tombstone for good (docs/reference/performance.md, "Memory").
+No path deletes keys: each deletion leaves a tombstone for good (docs/reference/limits.md, "HSMs").
 """
 
 from contextlib import closing

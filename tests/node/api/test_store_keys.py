@@ -162,7 +162,7 @@ async def test_nothing_leaves_once_the_store_is_disconnected(tmp_path: Path) -> 
     async with region_with_store(tmp_path) as region, region.native() as client:
         load = Load(region, client)
         waiting: list[Judged] = []
-        region.spool.when_kept = waiting.append  # type: ignore[method-assign]
+        region.spool.when_kept = lambda then, **_: waiting.append(then)
         await client.send(encode_requests([client.request("Encrypt", load.request)]))
         await region.cluster.until(lambda: bool(waiting))
         region.disconnect()
