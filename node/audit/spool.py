@@ -6,7 +6,7 @@ so a crash can only leave a torn tail (`frames.py`).
 Writes use group commit: records that arrive while the disk is busy share the next sync. The event loop never blocks on
 the disk.
 
-A failed write is retried in a new segment until it succeeds. Until then, no result is released.
+A failed write is retried in a new segment until it succeeds. Until then, the node serves no request.
 """
 
 from collections.abc import Callable, Sequence

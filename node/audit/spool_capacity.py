@@ -1,6 +1,6 @@
 """Accounts for the disk space of undelivered records, and decides which requests may add more.
 
-A response is sent only once its record is on disk, so a node with a full spool can't serve. No account may exceed its
+Every response needs a record on disk, so a node with a full spool can't serve. No account may exceed its
 share, and the last tenth is reserved for writes and the region's own events.
 
 Each of a node's processes has a spool, and the member process delivers them all. So it does the accounting for the
