@@ -28,7 +28,7 @@ type _Words = Sequence[str | Path]
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """What one run of a command takes."""
+    """The wall time and CPU time of one run of a command."""
 
     wall_s: float
     processor_s: float
