@@ -25,10 +25,12 @@ from keycluster.simulations.runs import Failure
 CHECKER: Final = "refusals"
 
 EXPIRED: Final = "ExpiredTokenException"
+THROTTLED: Final = "ThrottlingException"
 
-NEVER_FAILS_BY: Final = frozenset({"NodeNotTrusted", "RequestTooLarge", "ThrottlingException"})
+NEVER_FAILS_BY: Final = frozenset({"NodeNotTrusted", "RequestTooLarge", THROTTLED})
 """Errors that no injected fault can cause. Clients respect their connections' limits, and the clients of an account
-together use less than its share of a node. Throttling by a faulty disk has its own code, `AUDIT_DISK`."""
+together use less than its share of a node. Throttling by a faulty disk has its own code, `AUDIT_DISK`. The one
+exception is a call that needs an HSM, which is throttled if a paused or cut-off HSM outlasts its deadline."""
 
 _OF_A_KEY: Final = frozenset({NOT_FOUND, KEY_DISABLED, INVALID_STATE})
 _OF_A_BLOB: Final = frozenset({ACCESS_DENIED, INCORRECT_KEY, INVALID_CIPHERTEXT})
@@ -67,7 +69,8 @@ def _had_two_meanings(call: Call, meanings: Mapping[str, Iterable[Call]]) -> boo
 
 def _is_explained(call: Call, in_stores: Collection[str]) -> bool:
     if call.kind is OutcomeKind.FAILED:
-        return call.code not in NEVER_FAILS_BY
+        needs_hsm = call.key in in_stores or "CustomKeyStoreId" in call.arguments
+        return call.code not in NEVER_FAILS_BY or (call.code == THROTTLED and needs_hsm)
     if call.kind is not OutcomeKind.REFUSED:
         return True
     if call.code == UNRECOGNISED:

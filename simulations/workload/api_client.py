@@ -10,6 +10,7 @@ from keycluster.client.credentials import Credentials
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.schema.operation import Plane, Service
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.wire.custody import CLAIM_BYTES
 from keycluster.cluster.wire.operations import Shape
 
 CHANGES: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.plane is Plane.WRITE) | {
@@ -97,6 +98,8 @@ class NativeApiClient:
         of_service = getattr(operations, service) if service else operations
         method: Callable[..., Any] = getattr(of_service, _method_of(operation))
         members = {name: getattr(request, name) for name in request.__struct_fields__}
+        if "claim" in members:  # Any client may repeat a write under its id. Its own claim would make that another one.
+            members["claim"] = bytes(CLAIM_BYTES)
         given = {name: value for name, value in members.items() if value is not None}
         before = _chosen.set(None if request_id is None else [request_id])
         try:

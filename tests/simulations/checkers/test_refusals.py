@@ -28,11 +28,16 @@ def _failures(operation: str, arguments: Members, outcome: Outcome, access_key_i
         ("ListKeys", {}, refused("SerializationException")),
         ("DisableKey", OF_KEY, refused("IdempotentParameterMismatchException")),
         ("Decrypt", OF_BLOB, failed("NodeNotTrusted")),
+        ("Encrypt", OF_KEY, failed("ThrottlingException")),
     ],
 )
 def test_what_nothing_explains_is_found(operation: str, arguments: Members, outcome: Outcome) -> None:
     """No workload sends a request that should cause these errors."""
     assert _failures(operation, arguments, outcome) == 1
+
+
+def test_a_slow_hsm_explains_throttling() -> None:
+    assert _failures("GenerateRandom", {"CustomKeyStoreId": "cks-1"}, failed("ThrottlingException")) == 0
 
 
 def test_id_of_another_request_explains_a_mismatch() -> None:
