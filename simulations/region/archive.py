@@ -32,9 +32,10 @@ from keycluster.node.archive import names
 from keycluster.node.archive.plan import Until, plan_restore
 from keycluster.node.archive.rehearsal import rehearse
 from keycluster.node.archive.replay import Replay
+from keycluster.node.archive.segment_writer import RETRY_S_MAX
 from keycluster.node.archive.timeline import Timeline, find_timelines
 from keycluster.node.archive.verification import verify_timeline
-from keycluster.node.backup.format import BackupRefused
+from keycluster.node.backup.format import BackupRefused, OpenedBackup
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.identity.recovery_key import AUTHENTICATION_BYTES, OpenRecoveryKey
@@ -116,6 +117,8 @@ class ArchiveScenario:
         self._blobs: list[bytes] = []
         self._states: dict[LogIndex, bytes] | None = None
         """A hash of the state at each index that a node has shown, once the disaster is near."""
+        self._timeline: Timeline | None = None
+        """The timeline of the lost region, once its machines are lost."""
         region.checks.on_rows = self._written
 
     async def begin(self) -> None:
@@ -149,13 +152,15 @@ class ArchiveScenario:
     async def demand_recovered(self) -> None:
         """Checks that the archive catches up, and leaves no effect of the store's outages.
 
-        While the leader's request hangs, other nodes stand in after two seconds, for which a new key may have to wait.
+        Other nodes may have stood in for a leader whose request still hangs, or that still pauses before its retry.
+        Until both are over, a new key waits for up to two seconds.
         """
-        if await self.demand_caught_up() and self._region.archive_objects.fail_hanging_requests():
-            await self.demand_caught_up()
+        if await self.demand_caught_up():
+            self._region.archive_objects.fail_hanging_requests()
+            await trio.sleep(RETRY_S_MAX)
 
     async def demand_restore(self) -> None:
-        """Loses all machines under load, and checks the restore. Nothing can follow it."""
+        """Loses all machines under load, and checks the restore. Only `backup_at` can follow it."""
         region, self._states = self._region, {}
         if not await self.demand_caught_up():
             return
@@ -177,11 +182,19 @@ class ArchiveScenario:
         try:
             timelines = await find_timelines(region.archive_objects)
             (timeline,) = (one for one in timelines if archive is not None and archive.timeline in one.prefix)
+            self._timeline = timeline
             await self._check_restore(timeline, machine.environment("restore"), machine.config.data)
         except BackupRefused as refusal:
             region.checks.found(CHECKER, f"the archive can't be restored: {refusal}")
         finally:
             machine.disk.close()
+
+    async def backup_at(self, index: LogIndex, environment: Environment, folder: Path) -> OpenedBackup:
+        """Returns the lost region's state at `index`, to restore it. Raises `BackupRefused`."""
+        if self._timeline is None:
+            raise BackupRefused("the lost region has no timeline")
+        with closing(await self._keys.replay(self._timeline, Until(index), environment, folder)) as replay:
+            return replay.as_backup()
 
     async def _check_restore(self, timeline: Timeline, environment: Environment, folder: Path) -> None:
         found, disk, states = partial(self._region.checks.found, CHECKER), environment.disk, self._states or {}

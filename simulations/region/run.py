@@ -4,7 +4,7 @@
 - Liveness: a random majority is healed and the rest stay down. The majority must serve again, and a write must succeed.
 - Quiescence: the rest return, and unfinished joins and removals are completed. All members must serve.
 - Checks of the clients' history and the contents of the disks.
-- With an archive: the loss of all machines, and a restore.
+- With an archive: the loss of all machines, and a restore. In a run with tenants, the restored region then serves them.
 
 A run with live damage has other phases (`live_damage.py`).
 """
@@ -28,6 +28,7 @@ from keycluster.cluster.types import AccountId
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
 from keycluster.node.membership.release import THIS_RELEASE
+from keycluster.simulations import moments
 from keycluster.simulations.checkers.check import check_all
 from keycluster.simulations.checkers.history import History, OutcomeKind
 from keycluster.simulations.faults import DiskEffect, Fault, FaultKind, draw_schedule
@@ -59,8 +60,9 @@ from keycluster.simulations.region.hsms.key_store import demand_keys_in_hsms, ma
 from keycluster.simulations.region.live_damage import DamageScenario, draw_damage
 from keycluster.simulations.region.majority_lost import demand_recovery
 from keycluster.simulations.region.node import NodeState
-from keycluster.simulations.region.region import RegionShape, SimRegion, az_name, open_region
+from keycluster.simulations.region.region import FIRST_SITE, RegionShape, SimRegion, az_name, open_regions
 from keycluster.simulations.region.releases import older_release
+from keycluster.simulations.region.restored import RESTORED_SITE, restore
 from keycluster.simulations.region.rotation import demand_rotated, keep_rotating
 from keycluster.simulations.region.scarcity import demand_ways_out
 from keycluster.simulations.region.template import Template, template_of
@@ -273,10 +275,15 @@ class _Run:
         self._unanswered = UnansweredWrites(self._history)
         self._archive: ArchiveScenario | None = None
         self._tenants: TenantScenario | None = None
+        self._restored: SimRegion | None = None
+        """An empty region, in which the lost one is restored."""
 
     async def run(self) -> None:
         report = self._report
-        async with open_region(f"{self._spec.seed}", trace=self._trace) as region:
+        restores = self._drawn.archive is not None and has_tenants(self._spec.seed)
+        sites = (FIRST_SITE, RESTORED_SITE) if restores else (FIRST_SITE,)
+        async with open_regions(f"{self._spec.seed}", sites, trace=self._trace) as regions:
+            region, self._restored = regions[0], regions[1] if restores else None
             try:
                 work = await self._start(region)
                 if (damage := draw_damage(self._spec)) is not None and self._archive is not None:
@@ -286,7 +293,8 @@ class _Run:
             finally:
                 report.simulated_ns = region.wire.now_ns
                 report.effects.update(_disk_effects(region))
-        report.failures += region.checks.failures
+        for one in regions:
+            report.failures += one.checks.failures
         report.events = region.wire.fired
 
     async def _start(self, region: SimRegion) -> SimWorkload:
@@ -353,13 +361,28 @@ class _Run:
                 await quiesce(nemesis, prove=prove)
             if self._tenants is not None:
                 self._tenants.stop()
+                self._tenants = self._tenants if self._tenants.is_ready else None
             await work.stop()
         if not _is_dead(region):
             await self._make_last_demands(region, work, tenant, rng)
         self._look_inside(region)
         if self._archive is not None and not _is_dead(region):
-            await self._archive.demand_restore()
+            await self._lose_and_restore(region, self._archive)
         self._report.failures += work.failures
+
+    async def _lose_and_restore(self, region: SimRegion, archive: ArchiveScenario) -> None:
+        tenants, restored = self._tenants, self._restored
+        if tenants is None or restored is None:
+            await archive.demand_restore()
+            return
+        point = await tenants.before_loss()
+        await archive.demand_restore()
+        if not region.checks.failures:
+            await restore(restored, region, archive, point)
+            seed = f"{self._spec.seed}/restored"
+            work = SimWorkload(restored, self._drawn.plan, seed=seed, history=History(), trace=self._trace)
+            await tenants.demand_replay(restored, work)
+            moments.RESTORE_REPLAYED.hit()
 
     async def _begin_archive(self, region: SimRegion, work: SimWorkload) -> None:
         if self._drawn.archive is not None:

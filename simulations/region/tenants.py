@@ -6,11 +6,14 @@ restricts them and lifts that again, one command at a time. So a call that overl
 
 Before time passes, the owner's closure is cancelled, and that of the *leaver* isn't. Afterwards the owner's ciphertext
 must still decrypt, and the leaver must be erased.
+
+In runs with an archive, the operator goes on until all machines are lost. The region is restored to a point amid those
+commands, and must then have exactly the restrictions that account rule A10 gives.
 """
 
 import json
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,14 +23,17 @@ import trio
 
 from keycluster.client.credentials import Credentials
 from keycluster.cluster.features import ACCOUNTS
-from keycluster.cluster.schema.accounts.records import is_erased
+from keycluster.cluster.schema.accounts.guardrail import load_guardrail
+from keycluster.cluster.schema.accounts.records import is_erased, load_suspension
 from keycluster.cluster.schema.keys.records import load_key
-from keycluster.cluster.types import AccountId, KeyId
+from keycluster.cluster.schema.region.records import load_region
+from keycluster.cluster.types import AccountId, KeyId, LogIndex
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import AccessDeniedException, KeyclusterError, KmsError
 from keycluster.node.operations.maintenance import LOOK_EVERY_S
 from keycluster.simulations.region.fast_forward import UNDER_WAY_SECONDS
 from keycluster.simulations.region.region import TOO_LATE, SimRegion
+from keycluster.simulations.region.restored import deliver_trail, replay_revocations
 from keycluster.simulations.region.workload import SimWorkload
 from keycluster.simulations.workload.api_client import ApiClient, operation_of
 from keycluster.simulations.workload.step_context import StepContext
@@ -42,6 +48,10 @@ CONNECTED_S: Final = 5.0, 30.0
 LOOK_AGAIN_S: Final = 0.25
 CALM_S_MAX: Final = 60.0
 CLOSURE_DAYS: Final = 7
+LONGEST_CLOSURE_DAYS: Final = 30
+"""No jump of the clocks during the faults reaches this."""
+CHANGES_BEFORE_POINT: Final = (0, 1, 1, 2)
+CHANGES_AFTER_POINT: Final = (1, 1, 2, 3)
 PLAINTEXT: Final = b"outlives a closure"
 
 
@@ -54,11 +64,16 @@ class _Restrictions:
     """The effect of the operator's commands that have returned."""
 
     suspended: frozenset[str] = frozenset()
-    guarded: str | None = None
-    """The tenant whose calls the guardrail denies."""
+    guarded: frozenset[str] = frozenset()
+    """The tenants whose calls the guardrail denies."""
+    closing: frozenset[str] = frozenset()
+
+    def __str__(self) -> str:
+        kinds = {"suspended": self.suspended, "closing": self.closing, "denied by the guardrail": self.guarded}
+        return ", ".join(f"{' and '.join(sorted(names)) or 'nobody'} {kind}" for kind, names in kinds.items())
 
     def denies(self, tenant: str, *, uses_key: bool) -> bool:
-        return tenant in self.suspended or tenant == self.guarded or (uses_key and OWNER in self.suspended)
+        return tenant in self.suspended or tenant in self.guarded or (uses_key and OWNER in self.suspended)
 
 
 @dataclass(slots=True)
@@ -81,11 +96,12 @@ class TenantScenario:
         self._rng = random.Random(self._seed)
         self._found = partial(region.checks.found, CHECKER)
         self._tenants: dict[str, _Tenant] = {}
-        self._is_closing = False
         self._in_force: _Restrictions | None = _Restrictions()
         """None while a command is in flight, or may still take effect. Each command leaves a new object."""
+        self._after_replay = _Restrictions()
         self._scope = trio.CancelScope()
-        self._is_ready = False
+        self.is_ready = False
+        """Whether the accounts and their keys were created. If not, the scenario ends with the faults."""
 
     async def run(self) -> None:
         """Runs the operator and the clients until `stop`."""
@@ -105,15 +121,14 @@ class TenantScenario:
 
     async def before_time_passes(self) -> None:
         """Cancels a closure of the owner, and closes the leaver. The owner may stay suspended while time passes."""
-        if not self._is_ready:
-            return
         if self._in_force is None:
             await trio.sleep(UNDER_WAY_SECONDS)
         await self._lift_all()
         await self._close(OWNER, days=CLOSURE_DAYS)
         await trio.sleep(2 * LOOK_EVERY_S)  # The leader must have had the chance to act on the closure.
         await self._resume(OWNER)
-        await self._close(LEAVER, days=CLOSURE_DAYS)
+        leaver = self._tenants[LEAVER].account
+        await self._command("CloseAccount", lambda old: old, account=leaver, pending_window_in_days=CLOSURE_DAYS)
         if self._rng.random() < 0.5:
             await self._suspend(OWNER)
         if self._rng.random() < 0.5:
@@ -121,30 +136,14 @@ class TenantScenario:
 
     async def demand_closure(self, *, days: int) -> None:
         """Checks that the leaver is erased if, and only if, its waiting period is over after `days` days."""
-        if not self._is_ready:
-            return
-        leaver = self._tenants[LEAVER]
-
-        def is_gone() -> bool:
-            view = self._region.view()
-            key_id = KeyId(leaver.key_arn.rpartition("/")[2])
-            return view is not None and is_erased(view, leaver.account) and load_key(view, key_id) is None
-
-        with trio.move_on_after(CALM_S_MAX):
-            while days > CLOSURE_DAYS and not is_gone():  # noqa: ASYNC110  # No event signals this, so poll.
-                await trio.sleep(LOOK_AGAIN_S)
-        if is_gone() != (days > CLOSURE_DAYS):
-            self._found(f"a closure of {CLOSURE_DAYS} days is {'' if is_gone() else 'not '}complete after {days} days")
+        await self._demand_erased(LEAVER, is_due=days > CLOSURE_DAYS)
 
     async def demand_access(self) -> None:
         """Checks that the restrictions are still in force, and that lifting them gives back all access.
 
         It follows the loss of the majority, in runs that have one.
         """
-        if not self._is_ready:
-            return
-        for name in (OWNER, GUEST):
-            await self._as_tenant(name, partial(self._call_everywhere, name))
+        await self._demand_in_force()
         await self._lift_all()
         plaintexts = []
 
@@ -156,7 +155,78 @@ class TenantScenario:
         if plaintexts != [PLAINTEXT, PLAINTEXT]:
             self._found("the owner's closure was cancelled, and its ciphertext doesn't decrypt any more")
 
+    async def before_loss(self) -> LogIndex:
+        """Sends further commands, and returns an index among them, to which the region will be restored."""
+        for _ in range(self._rng.choice(CHANGES_BEFORE_POINT)):
+            await self._change_all()
+        point, restored = self._region.checks.settled, self._known()
+        closed: set[str] = set()
+        for _ in range(self._rng.choice(CHANGES_AFTER_POINT)):
+            await self._change_all()
+            closed |= self._known().closing
+        lost = self._known()
+        suspended = restored.suspended | lost.suspended | closed
+        self._after_replay = _Restrictions(suspended, restored.guarded | lost.guarded, lost.closing)
+        await deliver_trail(self._region)
+        return point
+
+    async def demand_replay(self, restored: SimRegion, work: SimWorkload) -> None:
+        """Replays and confirms a restore while the tenants call. Then every waiting period passes."""
+        self._region, self._work, self._in_force = restored, work, _Restrictions(frozenset({OWNER, GUEST}))
+        async with trio.open_nursery() as nursery:
+            for name in (OWNER, GUEST):
+                nursery.start_soon(self._keep_calling, name)
+            await replay_revocations(restored, self._rng)
+            await self._command("ConfirmRestore", lambda _: self._after_replay, revocations_repeated=True)
+            await trio.sleep(COMMAND_PAUSE_S[1])
+            nursery.cancel_scope.cancel()
+        await self._demand_in_force()
+        if (stored := self._stored()) != self._after_replay:  # Calls can't show a restriction that another one masks.
+            self._found(f"the replay has left {stored}, instead of {self._after_replay}")
+        await work.let_time_pass(days=LONGEST_CLOSURE_DAYS + 2)
+        await self._demand_erased(LEAVER, is_due=True)
+        await self._demand_erased(OWNER, is_due=OWNER in self._known().closing)
+        if OWNER not in self._known().closing:
+            await self.demand_access()
+
+    def _stored(self) -> _Restrictions | None:
+        view = self._region.view()
+        if view is None or (region := load_region(view)) is None:
+            return None
+        accounts, guardrail = (
+            {name: self._tenants[name].account for name in (OWNER, GUEST)},
+            load_guardrail(view, region),
+        )
+        suspensions = {name: row for name, account in accounts.items() if (row := load_suspension(view, account))}
+        return _Restrictions(
+            suspended=frozenset(suspensions),
+            guarded=frozenset(name for name, account in accounts.items() if guardrail and account in guardrail.policy),
+            closing=frozenset(name for name, row in suspensions.items() if row.closes_at is not None),
+        )
+
+    async def _demand_in_force(self) -> None:
+        for name in (OWNER, GUEST):
+            await self._as_tenant(name, partial(self._call_everywhere, name))
+
+    async def _demand_erased(self, name: str, *, is_due: bool) -> None:
+        tenant = self._tenants[name]
+
+        def is_gone() -> bool:
+            view = self._region.view()
+            key_id = KeyId(tenant.key_arn.rpartition("/")[2])
+            return view is not None and is_erased(view, tenant.account) and load_key(view, key_id) is None
+
+        with trio.move_on_after(CALM_S_MAX):
+            while is_due and not is_gone():  # noqa: ASYNC110  # No event signals this, so poll.
+                await trio.sleep(LOOK_AGAIN_S)
+        if is_gone() != is_due:
+            self._found(f"the {name}'s closure is {'over, and it is not' if is_due else 'not over, and it is'} erased")
+
     # The operator
+
+    def _known(self) -> _Restrictions:
+        """After a command with an unknown outcome, `_lift_all` makes the empty restrictions true."""
+        return self._in_force or _Restrictions()
 
     async def _set_up(self) -> None:
         for name in (OWNER, GUEST, LEAVER):
@@ -170,13 +240,27 @@ class TenantScenario:
             while not self._tenants[name].blob:
                 await self._as_tenant(name, partial(self._make_key, self._tenants[name]))
                 await trio.sleep(LOOK_AGAIN_S)
-        self._is_ready = True
+        self.is_ready = True
+
+    async def _change_all(self) -> None:
+        """Changes each tenant's state and the guardrail once, so that few runs reach every case of the replay."""
+        now = self._known()
+        commands = [partial(self._guard, self._rng.choice([n for n in (OWNER, GUEST, None) if n not in now.guarded]))]
+        for name in (OWNER, GUEST):
+            choices = [partial(self._resume if name in now.suspended else self._suspend, name)]
+            if name == OWNER and not now.closing:
+                choices.append(partial(self._close, name, days=LONGEST_CLOSURE_DAYS))
+            commands.append(self._rng.choice(choices))
+        for command in self._rng.sample(commands, len(commands)):
+            # Without a pause, the replay would rightly repeat a write from the millisecond before the restored point.
+            await trio.sleep(self._rng.uniform(*COMMAND_PAUSE_S))
+            await command()
 
     async def _next_command(self) -> None:
-        now, name = self._in_force or _Restrictions(), self._rng.choice((OWNER, GUEST))
+        now, name = self._known(), self._rng.choice((OWNER, GUEST))
         choices: list[Callable[[], Awaitable[None]]] = [partial(self._suspend, name), partial(self._guard, name)]
-        if not self._is_closing:  # The longest period, which no jump of the clocks during the faults reaches.
-            choices.append(partial(self._close, OWNER, days=30))
+        if not now.closing:
+            choices.append(partial(self._close, OWNER, days=LONGEST_CLOSURE_DAYS))
         if now.suspended:
             choices += [partial(self._resume, *sorted(now.suspended))] * 6
         if now.guarded:
@@ -187,25 +271,20 @@ class TenantScenario:
         await self._command("SuspendAccount", partial(_with_suspended, name), account=self._tenants[name].account)
 
     async def _close(self, name: str, *, days: int) -> None:
-        self._is_closing |= name == OWNER
         account = self._tenants[name].account
-        await self._command(
-            "CloseAccount", partial(_with_suspended, name), account=account, pending_window_in_days=days
-        )
+        await self._command("CloseAccount", partial(_with_closing, name), account=account, pending_window_in_days=days)
 
     async def _resume(self, *names: str) -> None:
-        self._is_closing &= OWNER not in names
         accounts = tuple(self._tenants[name].account for name in names)
-        await self._command(
-            "ResumeAccounts", lambda old: replace(old, suspended=old.suspended - {*names}), accounts=accounts
-        )
+        await self._command("ResumeAccounts", partial(_with_resumed, names), accounts=accounts)
 
     async def _guard(self, name: str | None) -> None:
         policy = ""
         if name is not None:
             condition = {"StringEquals": {"aws:PrincipalAccount": self._tenants[name].account}}
             policy = _policy({"Effect": "Deny", "Action": "kms:*", "Resource": "*", "Condition": condition})
-        await self._command("SetGuardrail", lambda old: replace(old, guarded=name), policy=policy)
+        guarded = frozenset(() if name is None else (name,))
+        await self._command("SetGuardrail", lambda old: replace(old, guarded=guarded), policy=policy)
 
     async def _lift_all(self) -> None:
         """Afterwards the restrictions are known again, even if a command's outcome wasn't."""
@@ -213,7 +292,7 @@ class TenantScenario:
         await self._resume(OWNER, GUEST)
 
     async def _command(self, operation: str, effect: Callable[[_Restrictions], _Restrictions], **members: Any) -> None:
-        before, self._in_force = self._in_force or _Restrictions(), None
+        before, self._in_force = self._known(), None
         try:
             await self._region.operate(operation, **members)
         except KmsError as refusal:
@@ -281,11 +360,8 @@ class TenantScenario:
         if in_force is None or in_force is not self._in_force:
             return
         if was_denied != in_force.denies(name, uses_key=not isinstance(request, wire.ListKeysRequest)):
-            verb, suspended = "denied" if was_denied else "allowed", ", ".join(sorted(in_force.suspended))
-            self._found(
-                f"{node} {verb} the {name}'s {operation_of(request)}. Suspended: {suspended or 'nobody'}. "
-                f"The guardrail denies: {in_force.guarded or 'nobody'}"
-            )
+            verb = "denied" if was_denied else "allowed"
+            self._found(f"{node} {verb} the {name}'s {operation_of(request)}, with {in_force}")
 
 
 async def _ask(client: ApiClient, request: wire.Shape) -> Any:
@@ -294,6 +370,14 @@ async def _ask(client: ApiClient, request: wire.Shape) -> Any:
 
 def _with_suspended(name: str, old: _Restrictions) -> _Restrictions:
     return replace(old, suspended=old.suspended | {name})
+
+
+def _with_closing(name: str, old: _Restrictions) -> _Restrictions:
+    return replace(old, suspended=old.suspended | {name}, closing=old.closing | {name})
+
+
+def _with_resumed(names: Iterable[str], old: _Restrictions) -> _Restrictions:
+    return replace(old, suspended=old.suspended - {*names}, closing=old.closing - {*names})
 
 
 def _policy(statement: dict[str, Any]) -> str:

@@ -76,9 +76,9 @@ class SimObjectStore:
         finally:
             self.outage = None
 
-    def fail_hanging_requests(self) -> bool:
-        """Ends the requests that still hang since an outage. Returns whether there were any."""
-        return bool(self._hanging.unpark_all())
+    def fail_hanging_requests(self) -> None:
+        """Ends the requests that still hang since an outage."""
+        self._hanging.unpark_all()
 
     def open(self, _bucket: Bucket) -> SimObjectStore:
         return self
@@ -98,6 +98,10 @@ class SimObjectStore:
 
     async def folders(self, prefix: str, *, with_objects: bool = False) -> Sequence[str]:
         await self._request()
+        return self.entries(prefix, with_objects=with_objects)
+
+    def entries(self, prefix: str, *, with_objects: bool) -> Sequence[str]:
+        """Returns the result of `folders` at once, even during an outage."""
         below = (name.removeprefix(prefix) for name in self.objects if name.startswith(prefix))
         return sorted({prefix + "".join(name.partition("/")[:2]) for name in below if with_objects or "/" in name})
 

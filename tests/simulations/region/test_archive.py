@@ -6,8 +6,9 @@ import pytest
 
 from keycluster.cluster.schema.region.archive import ArchiveRecord
 from keycluster.cluster.types import SECOND
+from keycluster.simulations import moments
 from keycluster.simulations.faults import FaultKind
-from keycluster.simulations.region import archive, run
+from keycluster.simulations.region import archive, run, tenants
 from keycluster.simulations.runs import RunSpec, Simulator
 from tests.support.full import FULL
 
@@ -29,6 +30,14 @@ def findings(seed):
 @pytest.mark.parametrize("seed", range(1, 101) if FULL else [7])
 def test_the_restored_state_is_the_lost_one(seed):
     assert findings(seed) == []
+
+
+@pytest.mark.parametrize("seed", range(1, 101) if FULL else [4])
+def test_the_restored_region_has_its_tenants_restrictions(monkeypatch, seed):
+    monkeypatch.setattr(tenants, "CHANCE", 1)
+    report = run.run(RunSpec(Simulator.REGION, seed, 3 * SECOND, nodes=1, clients=1, faults=()))
+    assert report.failures == []
+    assert report.marks[moments.RESTORE_REPLAYED.name]
 
 
 def test_a_ciphertext_that_is_lost_with_the_site_during_an_outage_is_found(monkeypatch):
