@@ -173,12 +173,11 @@ def test_a_review_refuses_a_third_access_key(account, browser):
 
 
 @slow
-def test_a_review_refuses_a_replica_that_cant_be_created(site):
-    browser = site.log_in(site.operator.root)
-    form = browser.get(f"/keys/{new_key(site.operator, multi_region=True)}/replicate")
+def test_a_review_refuses_a_replica_that_cant_be_created(account, browser):
+    form = browser.get(f"/keys/{new_key(account, multi_region=True)}/replicate")
     for region, reason in {"us-east-1": "already", "eu-west-1": "no active link", "EU west": "valid form"}.items():
         assert reason in checked(form.submit("Review", replica_region=region), 400).text
-    single = browser.post(f"/keys/{new_key(site.operator)}/replicate", replica_region="eu-west-1")
+    single = browser.post(f"/keys/{new_key(account)}/replicate", replica_region="eu-west-1")
     assert "Only a multi-Region primary key" in checked(single, 400).text
 
 

@@ -157,6 +157,11 @@ def load_links(state: StateReader) -> list[LinkRecord]:
     return [decode_record(row, LinkRecord) for _, row in state.scan(Table.LINKS, limit=LINKS_MAX)]
 
 
+def replica_regions(state: StateReader, account: str) -> list[str]:
+    """Returns the regions that pass `check_link`."""
+    return [link.region for link in load_links(state) if link.carries(account) and link.state is LinkState.ACTIVE]
+
+
 def check_link(state: StateReader, region: str, account: str) -> LinkRecord:
     """Returns the link to `region`, after checking that the link can carry the account's keys.
 

@@ -33,13 +33,14 @@ def _defaults(primary: PrimarySettings) -> dict[str, str]:
 async def replica_form(page: Page) -> Response:
     header, primary = await load_key_header(page), await read_primary(page.client, page.path["key_id"])
     related = header.metadata and header.metadata.multi_region_configuration
-    taken = {page.region, *(each.region for each in (related and related.replica_keys) or ())}
+    taken = {each.region for each in (related and related.replica_keys) or ()}
+    linked = (await page.client.list_nodes()).replica_regions or ()
     return page.render(
         "keys/replicate.html",
         header=header,
         primary=primary,
         fields={name: page.form.raw(name, text) if page.failure else text for name, text in _defaults(primary).items()},
-        regions=[each.name for each in page.settings.regions if each.name not in taken],
+        regions=[name for name in linked if name not in taken],
     )
 
 
@@ -96,7 +97,6 @@ async def replicate(page: Page) -> Change:
 
 
 async def _check_replicable(page: Page, key: str, region: str) -> None:
-    """Only operators may list the links. Asking for a tenant would put a denial into its audit trail."""
     check_fields(ReplicateKeyRequest(key_id=key, replica_region=region))
     if described := await if_allowed(page.client.describe_key(key_id=key)):
         related = described.key_metadata.multi_region_configuration
@@ -104,10 +104,10 @@ async def _check_replicable(page: Page, key: str, region: str) -> None:
             raise BadInput("Only a multi-Region primary key can be replicated.")
         if region in (page.region, *(each.region for each in related.replica_keys or ())):
             raise BadInput(f"The key is already in {region}.")
-    if page.caller.is_operator and (listed := await if_allowed(page.client.list_region_links())):
-        link = next((each for each in listed.links if (each.peer_region, each.state) == (region, "active")), None)
-        if link is None or page.caller.account not in {*link.accounts} & {*link.peer_accounts}:
-            raise BadInput(f"This account has no active link to {region}. See `keycluster region link list`.")
+    linked = (await page.client.list_nodes()).replica_regions
+    if linked is not None and region not in linked:
+        others = f"It can replicate to {', '.join(linked)}." if linked else "An operator can link the regions."
+        raise BadInput(f"This account has no active link to {region}. {others}")
 
 
 def _risks(page: Page, primary: PrimarySettings, policy: str, tags: dict[str, str]) -> tuple[str, ...]:

@@ -5,6 +5,7 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.schema.multi_region.comparisons import uncompared_regions
+from keycluster.cluster.schema.multi_region.links import replica_regions
 from keycluster.cluster.schema.records import Table, decode_record
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.members import (
@@ -40,6 +41,7 @@ def list_nodes(call: Invocation, request: nodes.ListNodesRequest) -> nodes.ListN
         public_address=public_address(call.node),
         has_own_certificate=call.node.has_own_certificate or None,
         may_be_behind=tuple(uncompared_regions(view, call.caller.account, view.applied_term)) or None,
+        replica_regions=tuple(replica_regions(view, call.caller.account)),
         nodes=tuple(
             nodes.RegionNode(
                 node_id=member.node,
