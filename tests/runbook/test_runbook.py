@@ -213,9 +213,10 @@ def test_majority_lost_and_an_absent_mount(site: Site) -> None:
     machine.run("echo 'nas /nas broken nofail 0 0' >> /etc/fstab")
     site.cold_start()
     wait_for(lambda: "/nas isn't mounted" in desk.run("keycluster status || true"))
-    site.make_keys(1)
+    desk.run("keycluster key create")  # It can't encrypt before the archive has it.
     assert machine.run("ls /nas") == ""
     machine.run(mount)
+    site.make_keys(1)
     wait_for(lambda: "not backed up: 0 keys" in desk.run("keycluster status"))
 
 
@@ -233,7 +234,8 @@ def test_upgrade(site: Site, packages, tmp_path) -> None:
     assert "from a new package is installed" in site.doctor()["upgrade"]
     assert "(restart due)" in desk.run("keycluster status")
 
-    library, pid = "/usr/lib/*/libssl.so.3", "systemctl show --property=MainPID keycluster"
+    # Unlike OpenSSL, this library is the system's in every build of Python.
+    library, pid = "/usr/lib/*/libm.so.6", "systemctl show --property=MainPID keycluster"
     before = packaged.run(pid)
     shown = packaged.run(f"cp {library} new; mv new {library}; needrestart -r a -l < /dev/null | cat")
     assert re.search(r"(?s)deferred:.*keycluster\.service", shown)
