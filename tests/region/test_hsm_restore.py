@@ -169,7 +169,7 @@ def test_a_cluster_lost_under_load_keeps_all_keys_and_revocations_older_than_a_m
                 kms.encrypt(KeyId=key_id, Plaintext=b"data")
                 lost.remove(key_id)
         kms.create_key(Origin="AWS_CLOUDHSM", CustomKeyStoreId=store)
-        wait_for(lambda: "keys without a backup" in doctor())
+        wait_for(lambda: "has 1 key without a backup" in doctor())
         report = doctor()
         named = {key_id for key_id in load.kms_keys if key_id in report}
         assert named

@@ -59,6 +59,7 @@ def imitate(system):
         importlib.import_module(library)
     sys.modules["tempfile"]._O_TMPFILE_WORKS = False  # It has looked for `os.O_TMPFILE` on import.
     sys.modules["trio._core._io_epoll"].select = sys.modules["selectors"].select = SimpleNamespace(**vars(select))
+    os.process_cpu_count = os.cpu_count  # As `os` defines it without `sched_getaffinity`.
     sys.addaudithook(_hide_linux)
     tables = [_NOT_ON_MACOS]
     if system == "Windows":

@@ -32,6 +32,7 @@ LIMITS = {
         "PRINCIPALS_MAX": ENTRIES,
         "SESSIONS_MAX": ENTRIES,
         "CALLERS_MAX": ENTRIES,
+        "ACTIVE_MAX": ENTRIES,
     },
     "node.operations.framework.node_context": {"UNREVOKED_MAX": ENTRIES},
     "node.system.tls_contexts": {"CERTIFICATE_SESSIONS_MAX": ENTRIES},
