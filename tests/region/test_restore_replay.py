@@ -308,6 +308,6 @@ def test_the_trail_of_an_idle_region_confirms_its_archive(machines: Machines) ->
     machines.kill("a")
     restore(machines, "archive", "b")
     assert json.loads(machines.run(*CONFIRM, "--json"))["NotTrusted"] == []
-    (machines.folder / "other" / "AWSLogs").mkdir(parents=True)
+    (machines.folder / "other" / "AWSLogs" / "111122223333").mkdir(parents=True)
     [problem] = json.loads(machines.run("region", "confirm-restore", "--trail", "other", "--json"))["NotTrusted"]
     assert "no digest of the day before" in problem
