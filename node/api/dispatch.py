@@ -290,7 +290,9 @@ class Dispatch:
         except Exception as error:  # noqa: BLE001  # Either becomes a response or stops the node.
             return CallResult(number, name, caller, None, self.refusal(name, error))
         reader = as_auditor(caller, AccountId(account), partition)
-        return PendingRequest(route, reader, request, number, details=CallDetails(auditor=caller))
+        return PendingRequest(
+            route, reader, request, number, details=CallDetails(audited_account=account), auditor=caller
+        )
 
     async def perform(self, waiting: PendingRequest, terms: RequestOptions) -> CallResult:
         """Executes a pending request. Returns a response by the deadline, unless cancelled or the node has to stop."""
@@ -330,7 +332,7 @@ class Dispatch:
         return CallResult(
             waiting.number,
             route.name,
-            waiting.caller if response is None else caller_of(waiting.details.command, waiting.caller),
+            waiting.sender if response is None else caller_of(waiting.details.command, waiting.sender),
             response,
             error,
             waiting.request,
@@ -348,7 +350,7 @@ class Dispatch:
         find_resources(self._context.view, route.operation, caller, request, details, error=held_back.refusal)
         await self._pad_latency(held_back.since)
         return CallResult(
-            waiting.number, route.name, caller, None, held_back.refusal, request, request_id, details=details
+            waiting.number, route.name, waiting.sender, None, held_back.refusal, request, request_id, details=details
         )
 
     def _is_write_to_other_account(self, waiting: PendingRequest) -> bool:
@@ -444,7 +446,7 @@ class Dispatch:
         seen = self._context.view.applied_index
         try:
             self._current(waiting)
-            if waiting.details.auditor is not None:
+            if waiting.auditor is not None:
                 check_auditable(self._context.view, waiting.caller.account)
             return seen, self._carry_out(waiting), None
         except KmsError as refusal:  # "No such key" also reveals something about the state.

@@ -503,7 +503,7 @@ class _Connection(ConnectionHandler):
         try:
             self._in_flight.enter()
         except ThrottlingException as refusal:
-            return CallResult(request.id, request.operation, waiting.caller, None, without_trace(refusal))
+            return CallResult(request.id, request.operation, waiting.sender, None, without_trace(refusal))
         seconds = request.deadline_ms / 1_000
         if self._anonymous is not None:
             seconds = min(seconds, self._limits.http_deadline_seconds)

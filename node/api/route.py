@@ -78,6 +78,13 @@ class PendingRequest(msgspec.Struct, frozen=True, gc=False):
     """Results of the computations that ran in worker threads for this request's handler (see `Invocation`). Each
     instance gets its own dict."""
     details: CallDetails = msgspec.field(default_factory=CallDetails)
+    auditor: Caller | None = None
+    """The operator who makes this read in the account of `caller` (`as_auditor`)."""
+
+    @property
+    def sender(self) -> Caller:
+        """The caller that the result names, and whose account is charged for it."""
+        return self.auditor or self.caller
 
     def __repr__(self) -> str:
         """Omits the request and the computed values, which may be secret."""

@@ -43,8 +43,8 @@ class CallDetails(msgspec.Struct, gc=False):
     """The receipt of a write that has been applied."""
     web_identity: WebIdentity | None = None
     """The claims of the caller's identity token, once it is verified."""
-    auditor: Caller | None = None
-    """The operator who makes this read in the account of the request's caller (`as_auditor`)."""
+    audited_account: str = ""
+    """The account in which the caller, an operator, makes this read (`as_auditor`)."""
     operation: str = ""
     """The operation's name, for when `CallResult.operation` is empty because the credentials were rejected."""
 

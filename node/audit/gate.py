@@ -27,6 +27,7 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
 )
 from keycluster.node.audit.call_result import CallResult
+from keycluster.node.audit.lookup_messages import UNREADABLE_TEXT
 from keycluster.node.audit.record import LOG_IN, RequestOrigin
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.refusals import RefusalCounter
@@ -144,7 +145,8 @@ class Gate:
         True if the call was throttled, or if its account is out of spool space and the call reached no key or role.
         """
         if error.code == _THROTTLED:
-            return True
+            # No caller can cause a store's SlowDown. As a count, it would make later searches of that time incomplete.
+            return error.message != UNREADABLE_TEXT
         return self._is_out_of_space(caller) and (answer.details is None or not answer.details.resources)
 
     def _is_out_of_space(self, caller: Caller) -> bool:

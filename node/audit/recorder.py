@@ -106,8 +106,8 @@ class AuditRecorder:
         `request_id` is the id that the caller sees; if it is empty, the request's own id is used.
         """
         details = answer.details or _NO_DETAILS
-        if details.auditor is not None:
-            self._note_audit(answer, details.auditor, caller.account, origin)
+        if details.audited_account:
+            self._note_audit(answer, caller, details.audited_account, origin)
             return b""
         account, response, error, operation = caller.account, answer.response, answer.error, answer.operation
         number = self._numbers.get(account, 0) + 1

@@ -22,8 +22,10 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
 )
 from keycluster.node.audit.lookup_messages import (
+    UNREADABLE_TEXT,
     VERIFICATION,
     CountUsage,
+    CpuTime,
     Failed,
     Finished,
     Progress,
@@ -64,7 +66,6 @@ DENIED_TEXT: Final = (
     "and s3:GetObject."
 )
 CHANGED_TEXT: Final = "A summary of the audit trail changed during this search. Search again."
-UNREADABLE_TEXT: Final = "This node can't read the audit store at the moment."
 TOO_LARGE_TEXT: Final = "The audit trail is too large for a node to read. Ask an operator to read its files."
 TOO_MANY_FILES_TEXT: Final = (
     "This period's audit trail is too large for a node to verify. Choose fewer days, or ask an operator to run "
@@ -226,8 +227,13 @@ def main() -> None:
     yield_to_node(memory_bytes_max=task.memory_bytes)
     with ExitStack() as resources:
         worker = Worker(resources, task.memory_bytes)
+        reported_s = 0.0
         while True:
-            _send(worker.run(task))
+            reply, used_s = worker.run(task), time.process_time()
+            if not isinstance(task.question, Search):
+                _send(CpuTime(used_s - reported_s))
+            _send(reply)
+            reported_s = used_s
             if not has_message(CACHED_S):
                 worker.caches.streams.clear()
             task = _receive()

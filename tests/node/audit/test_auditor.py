@@ -7,6 +7,8 @@ import structlog
 
 from keycluster.cluster.authorisation.scopes import AUDITED_READS
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.wire.errors import ThrottlingException
+from keycluster.node.audit.lookup_messages import UNREADABLE_TEXT
 from keycluster.node.audit.write_log import WRITE_EVENT
 from keycluster.node.operations.handlers.keys import grant_origins
 from keycluster.reports.leaked_grants import revoke_grants
@@ -86,6 +88,19 @@ def test_an_accounts_copy_does_not_show_whom_the_auditor_looks_for(node):
     assert arns(node.call(auditor, f"{OWNER}/DescribeKey", KeyId=key).records[OWNER]) == [key]
 
 
+@pytest.mark.parametrize(
+    ("text", "recorded", "counted"), [("Rate exceeded", [], [THIRD]), (UNREADABLE_TEXT, [THIRD], [])]
+)
+def test_an_auditors_throttled_read_costs_the_account_nothing(node, monkeypatch, text, recorded, counted):
+    async def throttle(*_arguments):
+        raise ThrottlingException(text)
+
+    auditor, accounts = scoped(node, "audit"), []
+    monkeypatch.setattr(type(node.server.dispatch), "_work", throttle)
+    monkeypatch.setattr(node.gate.small, "count", lambda account, *_: accounts.append(account))
+    assert (list(node.call(auditor, f"{OWNER}/LookupEvents").records), accounts) == (recorded, counted)
+
+
 def test_a_leaked_keys_grants_are_found_and_revoked_with_those_made_through_them(node):
     scene, daily = Scene(node), scoped(node, "daily")
     user = scene.user()
@@ -107,6 +122,8 @@ def test_a_leaked_keys_grants_are_found_and_revoked_with_those_made_through_them
         found = node.ask(daily, "ListGrantsMadeBy", AccessKeyId=source)
         assert ([one["GrantId"] for one in found["Grants"]], found["Unknown"]) == ([derived], 0)
         assert "GranteePrincipal" not in found["Grants"][0]
+    (unaudited,) = node.ask(scoped(node, "audit"), "ListGrantsMadeBy", AccessKeyId=leaked)["Grants"]
+    assert "GranteePrincipal" not in unaudited
     revoked = node.call(daily, "RevokeGrantsMadeBy", AccessKeyId=leaked, KeyId=key["KeyId"], GrantIds=[derived, honest])
     assert revoked.records[OWNER]["responseElements"] == {"grantIds": [derived]}
     assert [one["GrantId"] for one in scene.ask("ListGrants", KeyId=key["Arn"])["Grants"]] == [honest]
@@ -175,3 +192,10 @@ def test_a_write_is_logged_with_its_event_id_and_without_its_parameters(node):
     assert (line["account"], line["caller"], line["resource"]) == (OWNER, f"arn:aws:iam::{OWNER}:root", key)
     assert line["event_id"] == call.records[OWNER]["eventID"]
     assert "confidential" not in json.dumps(line)
+
+
+def test_the_line_of_a_creation_names_the_new_resource(node):
+    with structlog.testing.capture_logs() as lines:
+        user = node.ask(node.root(OWNER), "iam:CreateUser", UserName="logged")["User"]["Arn"]
+        access_key_id = scoped(node, "read").access_key_id
+    assert {one["resource"] for one in lines if one["event"] == WRITE_EVENT} == {user, access_key_id}

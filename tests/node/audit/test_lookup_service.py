@@ -22,6 +22,7 @@ class Helpers:
 
     def __init__(self):
         self.started, self.running, self.accounts, self.seconds, self.fails = 0, 0, [], 0.3, False
+        self.cpu_seconds = None
 
     @asynccontextmanager
     async def open(self, module):
@@ -34,6 +35,8 @@ class Helpers:
             if self.fails:
                 raise HelperFailed("it has exited")
             is_search = isinstance(question, messages.Search)
+            if self.cpu_seconds is not None:
+                replies.append(messages.CpuTime(self.cpu_seconds))
             replies.append(
                 messages.SearchPage(LookupEventsResponse(events=()), "") if is_search else messages.Finished()
             )
@@ -105,6 +108,15 @@ async def test_polling_gets_the_cached_report_and_recomputes_it_rarely(autojump_
     assert helpers.accounts == ["a", "a", "b"]
     assert (seen[0], seen[10], seen[-1] > 0, None in seen[10:]) == (None, 0, True, False)
     assert msgspec.msgpack.decode(other, type=ReportParts).status.computed_at is None
+
+
+async def test_waiting_for_the_store_does_not_lengthen_the_pause(autojump_clock):
+    async with running() as (helpers, ask):
+        helpers.seconds, helpers.cpu_seconds = 120, 0.5
+        for month in ("", "", "2027-01"):
+            await ask(messages.CountUsage("a", 1.0, (), may_refresh=True, only_month=month))
+            await trio.sleep(helpers.seconds + FRESH_S_MIN)
+    assert helpers.accounts == ["a"] * 3
 
 
 async def test_a_report_from_summaries_is_not_served_to_a_caller_who_refuses_them(autojump_clock):
