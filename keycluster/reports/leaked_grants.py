@@ -17,6 +17,8 @@ class LeakedGrants:
     grants: list[FoundGrant] = field(default_factory=list)
     unknown: int = 0
     """The grants that may have come from the access key too."""
+    is_known: bool = True
+    """Whether the region has the access key."""
 
     @property
     def summary(self) -> str:
@@ -25,12 +27,14 @@ class LeakedGrants:
 
     @property
     def doubts(self) -> tuple[str, ...]:
+        absent = "the region has no access key with this id. Check it, unless the key was deleted or has expired."
         text = (
             f"{self.unknown:,} other grants have an unknown origin: it is from before region version 7, or is a long "
             "chain of sessions or grants. `keycluster audit query --all-accounts --operation CreateGrant` finds those "
             "that the trail has."
         )
-        return (text,) if self.unknown else ()
+        may_be_mistyped = not self.is_known and not self.grants  # That must not pass for an all-clear.
+        return (absent,) * may_be_mistyped + (text,) * bool(self.unknown)
 
 
 async def find_grants(
@@ -40,6 +44,7 @@ async def find_grants(
     async for page in client.paginate(client.list_grants_made_by, access_key_id=access_key_id):
         found.grants += page.grants
         found.unknown += page.unknown
+        found.is_known = page.is_known
         examined += page.examined
         progress(f"Examined {examined:,} grants")
     return found

@@ -48,6 +48,14 @@ def log_write(record: AuditRecord, resources: Iterable[str], trails: Iterable[st
         caller="region" if record.is_region else root if record.caller is None else record.caller.principal,
         access_key_id=record.access_key_id,
         source=record.origin.source,
-        resource=",".join(dict.fromkeys((*arns, *named))),
+        resource=",".join(dict.fromkeys((*arns, *named))) or _created(record.shown),
         event_id=uuid_text(record.event),
     )
+
+
+def _created(shown: object) -> str:
+    """Returns the ARN or id of a new resource, which only the response names."""
+    for fields in (shown, *shown.values()) if isinstance(shown, dict) else ():
+        if isinstance(fields, dict) and (name := fields.get("Arn") or fields.get("AccessKeyId")):
+            return str(name)
+    return ""

@@ -82,7 +82,7 @@ def test_every_link_form_and_command_names_its_region(read_views):
     for view in (view for view in read_views if "html" in view.response.headers["content-type"]):
         values = [value for element in view.dom.walk() for value in element.attributes.values()]
         for path in (value for value in values if value.startswith("/")):
-            assert path.startswith(("/r/us-east-1/", "/static/")), (path, view)
+            assert path.startswith(("/r/us-east-1/", "/r/us-east-1@", "/static/")), (path, view)
         for command in view.commands:
             assert command.startswith("keycluster --region us-east-1 ") or " PLACE" in command, view
 

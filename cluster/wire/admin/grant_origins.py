@@ -21,7 +21,7 @@ class FoundGrant(Shape, frozen=True, kw_only=True):
     grant_id: str
     created: UnixSeconds
     grantee_principal: str | None = None
-    """This and `operations` are absent for the scope `daily`, which may not read accounts' grants."""
+    """This and `operations` are absent unless the caller has the scope `all`."""
     operations: tuple[str, ...] | None = None
 
 
@@ -32,6 +32,8 @@ class ListGrantsMadeByResponse(Shape, frozen=True, kw_only=True):
     examined: int
     unknown: int
     """The number of examined grants that may have come from the access key, but don't record their whole origin."""
+    is_known: bool
+    """Whether the region has the access key. It lacks a mistyped one, a deleted one and an expired session."""
     next_marker: bytes | None = None
 
 

@@ -6,7 +6,6 @@ import re
 import sys
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -128,16 +127,11 @@ async def _reader(client: KeyClient, account: str | None) -> RegionOperations:
 
 
 async def _trusted(client: KeyClient, names: Sequence[str]) -> list[str]:
-    """Adds the ids of accounts that are named. A name with a dot may also be an issuer's or a service's."""
-    from keycluster import errors
-
+    """Adds the ids of named accounts. A name with a dot is a service's, even if an account has taken it too."""
     found = list(names)
     for name in names:
         if re.fullmatch(r"[a-z0-9_-]+", name):
             found.append(await account_id_of(client, name))
-        elif re.fullmatch(r"[a-z0-9._-]+", name):
-            with suppress(CommandFailed, errors.AccessDeniedException):
-                found.append(await account_id_of(client, name))
     return found
 
 

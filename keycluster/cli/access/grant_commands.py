@@ -98,7 +98,7 @@ def check_target(options: argparse.Namespace) -> None:
 
 
 def _made_by(options: argparse.Namespace, output: Output, *, revokes: bool) -> int:
-    """The status is 1 if other grants may have come from the access key."""
+    """The status is 1 if other grants may have come from the access key, or its id may be mistyped."""
     from keycluster.reports.leaked_grants import find_grants, revoke_grants
 
     act = revoke_grants if revokes else find_grants
@@ -108,11 +108,15 @@ def _made_by(options: argparse.Namespace, output: Output, *, revokes: bool) -> i
         [grant.key_arn, grant.grant_id, grant.grantee_principal or "-", ", ".join(grant.operations or "-")]
         for grant in found.grants
     ]
-    output.table(["KEY", "GRANT", "FOR", "OPERATIONS"], rows, value={"Grants": found.grants, "Unknown": found.unknown})
+    output.table(
+        ["KEY", "GRANT", "FOR", "OPERATIONS"],
+        rows,
+        value={"Grants": found.grants, "Unknown": found.unknown, "IsKnown": found.is_known},
+    )
     if not output.json:
         done = f"{'revoked' if revokes else 'found'} {found.summary}"
         print(done, *(f"incomplete: {doubt}" for doubt in found.doubts), sep="\n")
-    return int(found.unknown > 0)
+    return int(bool(found.doubts))
 
 
 def _list(options: argparse.Namespace, output: Output) -> int | None:

@@ -3,8 +3,8 @@
 import argparse
 import heapq
 import math
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import islice
@@ -17,7 +17,7 @@ from keycluster.cli.audit.searches import Outcome, PrintRecord, check_key
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.progress import file_progress
 from keycluster.client import errors
-from keycluster.client.trail_search import EVENTS_PER_CALL, SearchResult, fetch_page, search_trail
+from keycluster.client.trail_search import ACCOUNTS_NAMED, EVENTS_PER_CALL, SearchResult, fetch_page, search_trail
 from keycluster.cluster.wire.trail import LookupEventsRequest, TrailEvent
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ class _AllAccounts:
             next((last for last in lasts if last.own_files_only), result.last),
             accounts=_distinct(last.accounts for last in lasts),
             notes=_distinct(last.notes for last in lasts),
-            omissions=_distinct((self._failed, doubts, *(last.omissions for last in lasts))),
+            omissions=_distinct((self._failed, doubts, _omissions(searches))),
             next_token=unfinished,
             trail_start=None if None in starts else min(filter(None, starts), default=None),
             complete_until=None if None in ends else min(filter(None, ends), default=None),
@@ -171,6 +171,18 @@ class _AllAccounts:
 
 def _next_time(one: _Searched) -> float | None:
     return one.events[0].event_time if one.events else one.bound
+
+
+def _omissions(searches: Sequence[_Searched]) -> Iterator[str]:
+    """Yields each omission once, with its accounts unless all have it."""
+    accounts = defaultdict[str, list[str]](list)
+    searched = [one for one in searches if one.result.last.accounts]
+    for one in searched:
+        for text in one.result.last.omissions:
+            accounts[text].append(str(one.account))
+    for text, names in accounts.items():
+        more = f", and {len(names) - ACCOUNTS_NAMED:,} more" * (len(names) > ACCOUNTS_NAMED)
+        yield text if len(names) == len(searched) else f"{', '.join(names[:ACCOUNTS_NAMED])}{more}: {text}"
 
 
 def _distinct(groups: Iterable[Iterable[str]]) -> tuple[str, ...]:

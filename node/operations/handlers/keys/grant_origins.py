@@ -8,9 +8,9 @@ import trio
 
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.authorisation.sharing import owns_key
+from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.keys.grant_origins import RevokeGrantsMadeBy
 from keycluster.cluster.schema.keys.grants import GrantRecord, operation_names
-from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import admin
@@ -29,13 +29,17 @@ async def list_grants_made_by(node: OperatorContext, call: OperatorCall) -> msgs
         examined += len(grants)
         for grant in grants:
             if call.request.access_key_id in grant.origin:
-                found.append(_entry(node, grant, is_detailed=call.caller.scope != Scope.DAILY))
+                # An auditor gets the details from ListGrants, which the owner's trail records.
+                found.append(_entry(node, grant, is_detailed=not call.caller.scope))
             else:
                 unknown += grant.may_lack(call.request.access_key_id)
         if after is None or len(found) >= PAGE_GRANTS:
             break
         await trio.lowlevel.checkpoint()
-    return admin.ListGrantsMadeByResponse(grants=tuple(found), examined=examined, unknown=unknown, next_marker=after)
+    is_known = await node.read(lambda view: load_access_key(view, call.request.access_key_id) is not None)
+    return admin.ListGrantsMadeByResponse(
+        grants=tuple(found), examined=examined, unknown=unknown, is_known=is_known, next_marker=after
+    )
 
 
 def _slice(after: bytes | None, view: StateReader) -> tuple[list[GrantRecord], bytes | None]:
