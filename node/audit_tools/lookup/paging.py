@@ -48,7 +48,10 @@ class Cursor(Struct, frozen=True, array_like=True):
     listed: str = ""
     """The tail of the last file name that was considered. Only files that sort before it are new to the search."""
     unfinished: dict[str, int] = {}
-    """The files with events still to return, by the tails of their names, with the time of the newest such event."""
+    """The files with events still to return, by the tails of their names, with the time of the newest such event.
+
+    For totals: the files whose matches an older file could repeat, with the time of their oldest match.
+    """
     split: tuple[str, str] | None = None
     """The tail of a file whose callers didn't all fit into a page, and the name of the last group that did."""
     asked_at: float = 0.0

@@ -78,12 +78,19 @@ class TotalPages:
         return LookupEventsResponse(events=(), counts=counts, callers=callers.described(), searched_until=until), cursor
 
     def _record_steps(self) -> Iterator[_Step]:
-        remainder, split = self._remainder, self._cursor.split
-        repeated = remainder.search.again(remainder.named([split[0]] if split else []))
-        for found in chain(repeated, remainder.by_file(self._cursor.listed)):
-            self._totals.add_matches(found)
-            done = remainder.noted(replace(self._cursor, listed=remainder.listed_after(found.file), split=None))
-            yield _Step(done, partial(_within_file, done), found.file.newest.timestamp())
+        """The cursor names the files with matches that an older file could have too. Without them, a node that
+        continues another's search would count a redelivered record twice."""
+        remainder, overlapping = self._remainder, self._cursor.unfinished
+        split = [self._cursor.split[0]] if self._cursor.split else []
+        for found in remainder.search.again(remainder.named(sorted(overlapping.keys() - split, reverse=True))):
+            self._totals.skip_matches(found)
+        for found in chain(remainder.search.again(remainder.named(split)), remainder.by_file(self._cursor.listed)):
+            listed, newest = remainder.listed_after(found.file), found.file.newest.timestamp()
+            overlapping = {tail: second for tail, second in overlapping.items() if second <= newest}
+            if (oldest := self._totals.add_matches(found)) is not None:
+                overlapping[listed] = oldest
+            done = remainder.noted(replace(self._cursor, listed=listed, unfinished=overlapping, split=None))
+            yield _Step(done, partial(_within_file, done), newest)
 
     def _summary_steps(self) -> Iterator[_Step]:
         remainder, reader, start = self._remainder, self._totals.reader, self._at

@@ -84,9 +84,20 @@ class Totals:
             for _ in self.add_files(left):
                 pass
 
-    def add_matches(self, found: FileMatches) -> None:
-        for records in found.parts:
+    def add_matches(self, found: FileMatches) -> int | None:
+        """Returns the time of the oldest match, if there is one."""
+        times = []
+        for records in filter(None, found.parts):
             self._add_records(found.file, records)
+            times.append(int(min(one.time for one in records).timestamp()))
+        return min(times, default=None)
+
+    def skip_matches(self, found: FileMatches) -> None:
+        """Notes that an earlier page has counted these, so that their duplicates aren't."""
+        self._seen.turn_to(found.file)
+        for records in found.parts:
+            for record in records:
+                self._is_first(record.event)
 
     def add_day(self, days: Sequence[Day], left_max: float = math.inf) -> tuple[list[Summary], list[TrailFile]]:
         """Adds the day summaries of one date, unless they leave too many files. Returns them, and the files left."""
