@@ -20,7 +20,7 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.features import ACCOUNT_QUOTAS, TIME_CORRECTION
+from keycluster.cluster.features import ACCOUNT_QUOTAS
 from keycluster.cluster.marks import all_marks, forget_hits
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
@@ -406,7 +406,7 @@ class _Run:
         if self._tenants is not None and not _is_dead(region):
             await self._tenants.demand_access()
         clocks = random.Random(f"clocks/{seed}")
-        if not _is_dead(region) and region.version() >= TIME_CORRECTION.since and clocks.random() < wrong_clocks.CHANCE:
+        if not _is_dead(region) and clocks.random() < wrong_clocks.CHANCE:
             await wrong_clocks.demand_true_time(region, work, clocks)
 
     async def _trouble_others(self, region: SimRegion, tenant: TenantCluster | None) -> None:

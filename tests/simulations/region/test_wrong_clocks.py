@@ -1,22 +1,16 @@
-"""The scenario of a majority's wrong clocks finds nothing in this release, and finds the faults of region version 3."""
-
-from dataclasses import replace
+"""The scenario of a majority's wrong clocks finds nothing, unless cluster time isn't corrected."""
 
 import pytest
-import trio
 
+from keycluster.cluster.schema.limits import DAY
+from keycluster.cluster.state_machine.region import time_correction
 from keycluster.cluster.types import SECOND
-from keycluster.cluster.versions import Versions
-from keycluster.cluster.wire.errors import ConflictException
-from keycluster.node.membership.release import Release
-from keycluster.simulations.region import finish, node, region, run, wrong_clocks
+from keycluster.simulations.region import run, wrong_clocks
 from keycluster.simulations.runs import RunSpec, Simulator
 from tests.support.full import FULL
-from tests.support.simulations.region.quiet_region import in_region
 
 pytestmark = pytest.mark.nightly
 
-VERSION_3 = Release(Versions(1, 3), run.THIS_RELEASE.apply_entry)
 FAST_CLOCKS_SEED = 4
 
 
@@ -37,22 +31,6 @@ def test_nothing_ends_early_or_late(seed):
     assert findings(seed) == []
 
 
-def test_the_standstill_of_version_3_is_found(monkeypatch):
-    for module in (run, region, node, finish):  # So that the run doesn't end with an upgrade.
-        monkeypatch.setattr(module, "THIS_RELEASE", VERSION_3)
-    monkeypatch.setattr(finish, "KNOWN", VERSION_3.versions)
-    monkeypatch.setattr(run, "TIME_CORRECTION", replace(run.TIME_CORRECTION, since=3))
+def test_a_time_that_is_never_set_back_is_found(monkeypatch):
+    monkeypatch.setattr(time_correction, "STANDSTILL_NS_MAX", 1_000 * DAY)
     assert any("cluster time is still ahead" in message for message in findings(FAST_CLOCKS_SEED))
-
-
-def test_version_3_refuses_a_confirmation_while_its_time_is_ahead():
-    async def body(region):
-        for days in (40, -40):
-            for machine in region.up():
-                machine.clock.jump_wall(days * 86_400 * SECOND)
-            await trio.sleep(12)
-        for operation in ("DescribeTime", "ConfirmTime"):
-            with pytest.raises(ConflictException, match="would destroy keys early"):
-                await region.operate(operation)
-
-    in_region(body, release=VERSION_3)
