@@ -28,7 +28,8 @@ async def test_nodes(tmp_path):
     async with patient_region(tmp_path, azs="abca") as patient:
         await patient.region.kill("n3")
         finding = await patient.finds("nodes", "n3 doesn't respond")
-        await patient.run(f"{finding['command']} --yes")
+        assert finding["command"] == "systemctl start keycluster"
+        await patient.region.start("n3")
         await patient.passes("nodes")
 
 
