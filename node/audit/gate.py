@@ -3,8 +3,8 @@
 Responses wait here until their audit records are on disk. Those that are ready together share one sync (group commit).
 If the records can't be written, the responses are replaced with errors that tell the client to try another node.
 
-An account's successful write doesn't wait, because the region's journal already has it on a majority's disks. It leaves
-the journal only after its record is synced, and if this node fails first, the leader records it (`write_auditor.py`).
+A root's or user's successful write doesn't wait, because the region's journal already has it on a majority's disks. It
+leaves the journal only after its record is synced. If this node fails first, `write_auditor.py` records it.
 
 The servers encode only values of type `Released`, which only the gate creates, so mypy detects any code that bypasses
 it.
@@ -18,6 +18,7 @@ from typing import Final, NewType
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import (
@@ -168,8 +169,13 @@ class Gate:
 
 
 def is_journaled(answer: CallResult) -> bool:
-    """Whether the journal can stand in for the record of a committed call. An operator's may be several commands."""
-    return OPERATIONS[answer.operation].plane is Plane.WRITE
+    """Whether the journal can stand in for the record of a committed call.
+
+    An operator's call may be several commands. A session's origin is only in the session's row, which a revocation may
+    delete before the leader records the write.
+    """
+    is_sessions = answer.caller is not None and answer.caller.access_key_id.startswith(SESSION_KEY_PREFIX)
+    return OPERATIONS[answer.operation].plane is Plane.WRITE and not is_sessions
 
 
 def _without(store: str, answer: CallResult, refusal: KmsError) -> CallResult:

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 
@@ -79,9 +80,10 @@ async def test_kinds_of_refusals_are_bounded(autojump_clock: Any, nursery: trio.
     assert sum(record.count for record in spool.records) == KINDS_MAX + 10
 
 
-def written(operation: str, request: Any, response: Any) -> CallResult:
-    receipt = Receipt(b"e" * 16, 1, CALLER.access_key_id, CALLER.source)
-    return CallResult(1, operation, CALLER, response, None, request, details=CallDetails(receipt=receipt))
+def written(operation: str, request: Any, response: Any, access_key_id: str = CALLER.access_key_id) -> CallResult:
+    receipt = Receipt(b"e" * 16, 1, access_key_id, CALLER.source)
+    caller = msgspec.structs.replace(CALLER, access_key_id=access_key_id)
+    return CallResult(1, operation, caller, response, None, request, details=CallDetails(receipt=receipt))
 
 
 @pytest.mark.parametrize("refusal", ["", "the disk is full"])
@@ -102,8 +104,9 @@ def test_a_write_leaves_at_once_but_stays_in_the_journal_until_its_record_is_syn
         CallResult(2, "Decrypt", CALLER, RESPONSE, None),
         CallResult(2, "DisableKey", CALLER, None, KeyUnavailableException("gone")),
         written("RotateDomainKey", admin.RotateDomainKeyRequest(), None),
+        written("DisableKey", DisableKeyRequest(key_id="k"), DisableKeyResponse(), access_key_id="ASIA"),
     ],
-    ids=["a use", "a failed write", "an operator's call"],
+    ids=["a use", "a failed write", "an operator's call", "a session's write"],
 )
 def test_what_the_journal_lacks_waits_even_beside_a_write(other: CallResult) -> None:
     spool, left = KeptByHand(), []

@@ -17,6 +17,7 @@ from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.audit import write_auditor
 from keycluster.node.audit.record import AuditRecord
 from keycluster.node.audit.recorder import AuditRecorder
+from keycluster.node.audit.spool import RecordNotDurable
 from keycluster.node.audit.write_auditor import STAND_IN_AFTER_S, WriteAuditor
 from tests.support.applying_context import ApplyingContext
 from tests.support.node.api.region import KeptAtOnce
@@ -76,6 +77,20 @@ async def test_leader_records_what_nobody_did(autojump_clock: Any) -> None:
     assert "for payments" in record.parameters
     assert region.events() == []
     assert await region.look() == []
+
+
+async def test_a_failing_spool_gets_one_record_of_a_write(autojump_clock: Any) -> None:
+    async def kept() -> None:
+        if region.spool.records:
+            raise RecordNotDurable("the disk fails", trio.Event())
+
+    region = Region()
+    region.spool.kept = kept
+    region.change()
+    for _ in range(4):
+        await region.look()
+        await trio.sleep(STAND_IN_AFTER_S + 1)
+    assert len(region.spool.records) == 1
 
 
 async def test_followers_leave_that_to_the_leader(autojump_clock: Any) -> None:
