@@ -34,10 +34,10 @@ from keycluster.node.audit import gaps
 from keycluster.node.audit.lookup_messages import (
     HELPER,
     MERGE_HELPER,
+    UNREADABLE_TEXT,
     VERIFICATION,
     Completeness,
     CountUsage,
-    CpuTime,
     Failed,
     Finished,
     MergeStep,
@@ -70,7 +70,7 @@ REPORT_S_MAX: Final = 900.0
 REPORTS_WAITING_MAX: Final = 64
 FRESH_S_MIN: Final = 10.0
 FRESH_FACTOR: Final = 10
-"""A report is recomputed only after this many times the CPU time that it took, so polling can't keep a core busy."""
+"""A report is recomputed only after this many times the time that it took, so polling can't keep a core busy."""
 BURST_S: Final = 600.0
 """An account has many usage reports, by month and by owner. Their pauses add up, and delay the next beyond this sum."""
 LINGER_S: Final = 2.0
@@ -109,8 +109,6 @@ class _Report:
     size: int = _ENTRY_BYTES
     computed_at: float | None = None
     failure: Failed | None = None
-    cpu_seconds: float = math.inf
-    """The last computation's CPU time, unless its process has died or hung."""
     yields_until: float = -math.inf
     """It isn't refreshed before this time, because a caller is polling for a report of other days."""
     running: trio.Event | None = None
@@ -291,7 +289,7 @@ class TrailLookup:
             self._computing.add(budget)
             if report.days != days:
                 report = self._reports[name] = _Report(days)
-            report.running, report.progress, report.cpu_seconds = trio.Event(), Progress(0, 0), math.inf
+            report.running, report.progress = trio.Event(), Progress(0, 0)
             self._send_report.send_nowait((question, report))
 
         if may_refresh and report.running is not None:
@@ -320,9 +318,9 @@ class TrailLookup:
             async with self._lock(question.account, "report"):
                 result = PendingReply[tuple[dict[str, bytes] | Failed, float]]()
                 await self._send_turn.send((question, report, result))
-                outcome, elapsed = await result.wait()
-            # Waiting doesn't count, or two minutes of SlowDown would keep the failure cached for twenty more.
-            seconds = min(elapsed, report.cpu_seconds)
+                outcome, seconds = await result.wait()
+            if isinstance(outcome, Failed) and outcome.message == UNREADABLE_TEXT:
+                seconds = 0  # Otherwise two minutes of SlowDown would keep the failure cached for twenty more.
             ended, budget = trio.current_time(), _budget_of(question)
             pause = max(FRESH_S_MIN, FRESH_FACTOR * seconds)
             self._busy_until = {name: until for name, until in self._busy_until.items() if until > ended}
@@ -381,8 +379,6 @@ class TrailLookup:
                     report.progress = progress
                 case ReportPart(name, content):
                     parts[name] = content
-                case CpuTime(seconds):
-                    report.cpu_seconds = seconds
                 case Failed() as failure:
                     return failure
                 case Finished():

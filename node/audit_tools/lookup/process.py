@@ -25,7 +25,6 @@ from keycluster.node.audit.lookup_messages import (
     UNREADABLE_TEXT,
     VERIFICATION,
     CountUsage,
-    CpuTime,
     Failed,
     Finished,
     Progress,
@@ -227,13 +226,8 @@ def main() -> None:
     yield_to_node(memory_bytes_max=task.memory_bytes)
     with ExitStack() as resources:
         worker = Worker(resources, task.memory_bytes)
-        reported_s = 0.0
         while True:
-            reply, used_s = worker.run(task), time.process_time()
-            if not isinstance(task.question, Search):
-                _send(CpuTime(used_s - reported_s))
-            _send(reply)
-            reported_s = used_s
+            _send(worker.run(task))
             if not has_message(CACHED_S):
                 worker.caches.streams.clear()
             task = _receive()

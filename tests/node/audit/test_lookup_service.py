@@ -22,7 +22,7 @@ class Helpers:
 
     def __init__(self):
         self.started, self.running, self.accounts, self.seconds, self.fails = 0, 0, [], 0.3, False
-        self.cpu_seconds = None
+        self.last = messages.Finished()
 
     @asynccontextmanager
     async def open(self, module):
@@ -35,11 +35,7 @@ class Helpers:
             if self.fails:
                 raise HelperFailed("it has exited")
             is_search = isinstance(question, messages.Search)
-            if self.cpu_seconds is not None:
-                replies.append(messages.CpuTime(self.cpu_seconds))
-            replies.append(
-                messages.SearchPage(LookupEventsResponse(events=()), "") if is_search else messages.Finished()
-            )
+            replies.append(messages.SearchPage(LookupEventsResponse(events=()), "") if is_search else self.last)
 
         async def receive():
             return msgspec.msgpack.encode(replies.pop(0))
@@ -110,9 +106,9 @@ async def test_polling_gets_the_cached_report_and_recomputes_it_rarely(autojump_
     assert msgspec.msgpack.decode(other, type=ReportParts).status.computed_at is None
 
 
-async def test_waiting_for_the_store_does_not_lengthen_the_pause(autojump_clock):
+async def test_a_report_is_soon_computed_again_after_its_store_has_failed(autojump_clock):
     async with running() as (helpers, ask):
-        helpers.seconds, helpers.cpu_seconds = 120, 0.5
+        helpers.seconds, helpers.last = 120, messages.Failed("ThrottlingException", messages.UNREADABLE_TEXT)
         for month in ("", "", "2027-01"):
             await ask(messages.CountUsage("a", 1.0, (), may_refresh=True, only_month=month))
             await trio.sleep(helpers.seconds + FRESH_S_MIN)

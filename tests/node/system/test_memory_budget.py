@@ -89,14 +89,14 @@ async def replies(trail, question, memory_mib):
     async with open_helper(messages.HELPER) as helper:
         await helper.send(msgspec.msgpack.encode(messages.Task(REGION, bytes(trail), question, memory_mib * MIB, 100)))
         found = [messages.Ready()]
-        while isinstance(found[-1], messages.Ready | messages.Progress | messages.ReportPart | messages.CpuTime):
+        while isinstance(found[-1], messages.Ready | messages.Progress | messages.ReportPart):
             found.append(msgspec.msgpack.decode(await helper.receive(), type=messages.Reply))
         return found
 
 
 @pytest.mark.nightly
 async def test_a_report_needs_less_memory_than_one_file(trail):
-    *_, part, _, last = await replies(
+    *_, part, last = await replies(
         trail, messages.CountUsage(ACCOUNT, time.time(), (), may_refresh=True), READER_BYTES_MIN // MIB
     )
     assert last == messages.Finished()
@@ -113,9 +113,7 @@ async def test_a_search_works_within_its_share_and_fails_cleanly_beyond(trail):
 
 @pytest.mark.nightly
 async def test_a_verification_needs_less_memory_than_one_file(trail):
-    *_, part, _, last = await replies(
-        trail, messages.Verify(ACCOUNT, time.time(), 2, None, None), READER_BYTES_MIN // MIB
-    )
+    *_, part, last = await replies(trail, messages.Verify(ACCOUNT, time.time(), 2, None, None), READER_BYTES_MIN // MIB)
     assert last == messages.Finished()
     report = msgspec.msgpack.decode(zlib.decompress(part.content), type=VerifyTrailResponse)
     assert (report.files, report.findings) == (1, ())
