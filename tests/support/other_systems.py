@@ -8,6 +8,7 @@ import errno
 import importlib
 import os
 import select
+import shutil
 import sys
 from types import SimpleNamespace
 
@@ -64,6 +65,7 @@ def imitate(system):
     tables = [_NOT_ON_MACOS]
     if system == "Windows":
         sys.modules["keycluster.node.system.descriptors"] = None  # `ctypes.CDLL(None)` fails there.
+        shutil._rmtree_impl = shutil._rmtree_unsafe  # As `shutil` chooses it without descriptors of directories.
         tables.append(_NOT_ON_WINDOWS_EITHER)
         sys.modules.update(dict.fromkeys(_MODULES_NOT_ON_WINDOWS))
     for table in tables:
