@@ -357,11 +357,12 @@ class SimRegion:
         return True
 
     def _may_answer(self, token: JoinToken) -> bool:
-        """Whether any node that the token names may still be a member.
+        """Whether any node that the token names may still be a member, and may run again.
 
         The newest state among running nodes may lack members that joined later.
         """
         named = {NodeId(split_address(address)[0]) for address in token.addresses}
+        named -= {name for name, node in self.nodes.items() if node.state is NodeState.BROKEN}
         rows = self.rows()
         return not rows or not named.isdisjoint(rows) or not named <= self.removed
 

@@ -107,6 +107,8 @@ class TenantScenario:
         """Runs the operator and the clients until `stop`."""
         with self._scope:
             await self._region.until(lambda: self._region.version() >= ACCOUNTS.since)
+            raised = self._region.checks.applied  # Until that is settled, a serving node may still refuse accounts.
+            await self._region.until(lambda: self._region.checks.settled >= raised)
             await self._set_up()
             async with trio.open_nursery() as nursery:
                 for name in (OWNER, GUEST):

@@ -27,7 +27,7 @@ ONE_A_SERVER: Final = ("ServerPool._keep", "link.Link.run", "SimChildren._live",
 """Tasks that a node runs once per request server in another process."""
 ONE_A_REPORT: Final = "TrailLookup._run_reports"
 ONE_AN_ACTOR: Final = "Supervisor._supervise"
-DELIVERING: Final = (".<locals>.store_some", ".<locals>.deliver_chains", ".<locals>.give_up_when_behind")
+DELIVERING: Final = (".<locals>.upload_some", ".<locals>.deliver_some", ".<locals>.give_up_when_behind")
 """Tasks that pack and store audit files concurrently. A hanging object store keeps them alive for longer than
 `REST_S_MAX`."""
 
