@@ -146,7 +146,7 @@ class TriggeredFaults:
     def _write(self, leader: Machine, count: int) -> None:
         """Proposes writes as clients that still reach the leader would. If they are ever committed, they are no-ops."""
         with suppress(RaftError, NoClusterTime):
-            if count:
+            if count and leader.replica is not None:  # Another fault may have crashed it meanwhile.
                 self._world.propose(leader, [b"written alone"] * count)
 
     def _has_successor(self, old: Machine, term: Term) -> bool:
