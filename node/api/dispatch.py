@@ -408,9 +408,11 @@ class Dispatch:
                 job = compilation(uncompiled, is_first=not waiting.computed)
                 waiting.computed[job.name] = await self._slow.run(account, job)
             except NotArchivedYet as early:
-                if archive_wait_s >= ARCHIVE_WAIT_SECONDS:
-                    raise waiting.route.unavailable(str(early)) from None
                 pause_s = max(ARCHIVE_POLL_SECONDS, archive_wait_s / 4)
+                # At the deadline, the error of the caller's last attempt would no longer name the cause.
+                is_last = trio.current_time() + 2 * pause_s >= trio.current_effective_deadline()
+                if is_last or archive_wait_s >= ARCHIVE_WAIT_SECONDS:
+                    raise waiting.route.unavailable(str(early)) from None
                 archive_wait_s += pause_s
                 await trio.sleep(pause_s)
             except SliceDone:
