@@ -90,7 +90,7 @@ def test_imported_and_multi_region_keys(browser):
     checked(view.follow("Key material"))
     view = create(browser, multi_region="on")
     assert [row[1] for row in view.rows("Regions")] == ["Primary"]
-    assert "link" in checked(view.follow("Replicate").submit("Review", replica_region="eu-west-1").confirm(), 400).text
+    assert "link" in checked(view.follow("Replicate").submit("Review", replica_region="eu-west-1"), 400).text
 
 
 def test_searches_and_pages(account, browser, monkeypatch):
