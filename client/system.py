@@ -7,6 +7,7 @@ that.
 import errno
 import os
 import signal
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -144,6 +145,33 @@ def apply_umask(descriptor: int) -> None:
         os.umask(umask)
         with suppress(OSError):
             os.fchmod(descriptor, 0o666 & ~umask)
+
+
+def others_can_read(file: os.stat_result) -> bool:
+    """Whether a file's mode lets other users read it. Windows has no such modes."""
+    return hasattr(os, "geteuid") and bool(file.st_mode & (stat.S_IRGRP | stat.S_IROTH))
+
+
+def make_private(descriptor: int) -> bool:
+    """Gives an open file mode 0600. Returns False, and changes nothing, unless it is sure that nobody has opened it.
+
+    Another user may have done so under the old mode. Linux grants a write lease only if nobody has.
+    """
+    import fcntl  # noqa: PLC0415  # Windows lacks it.
+
+    before = os.fstat(descriptor)
+    if not hasattr(fcntl, "F_SETLEASE") or before.st_uid != os.geteuid():
+        return False
+    with suppress(OSError):
+        os.fchmod(descriptor, 0o600)
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)  # A broken lease's usual signal, SIGIO, is fatal.
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        if not others_can_read(os.fstat(descriptor)):  # FAT may ignore the new mode.
+            return True
+    with suppress(OSError):
+        os.fchmod(descriptor, stat.S_IMODE(before.st_mode))
+    return False
 
 
 # Signals.

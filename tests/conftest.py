@@ -18,6 +18,9 @@ LONG = [
 ]
 """The directories with the longest files. They start first, because a long file that started last would run alone."""
 
+# A test machine has one disk. Earlier releases ignore the variable. The tests of safety rule 7 remove it.
+os.environ["KEYCLUSTER_ACCEPT_RISKS"] = "seal-on-data-disk,shares-beside-data"
+
 
 def pytest_configure() -> None:
     """Lets tests interrupt the processes that they start, even if a script runs pytest in the background.

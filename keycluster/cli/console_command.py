@@ -16,6 +16,7 @@ from keycluster.cli.common.connection import (
 from keycluster.cli.common.console_extra import INSTALL_HINT, LINK_CODE_VARIABLE, has_console_extra
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import CommandFailed, Output, reason
+from keycluster.cli.common.secret_places import keep_stdout_private
 
 if TYPE_CHECKING:
     import socket
@@ -37,6 +38,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "console",
         help=SUMMARIES["console"],
         description=DESCRIPTION,
+        has_secret=True,
         examples=["--endpoints operator.json --login-link"],
     )
     parser.add_argument(
@@ -106,6 +108,8 @@ def _run(options: argparse.Namespace, output: Output) -> None:
         from keycluster.node.system.hardening import die_with_parent
 
         die_with_parent(options.parent)
+    if options.login_link and options.parent is None:
+        keep_stdout_private()
     path = endpoints_file(options)
     regions, tls, oidc = _regions(path, options.region), _tls(options), _oidc(options)
     with _listener(options, has_tls=tls is not None) as listener:

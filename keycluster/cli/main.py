@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from keycluster.cli.common.output import CommandFailed, Output, reason
+from keycluster.cli.common.secret_places import accepted_risks
 from keycluster.cli.linux_only import check_system
 from keycluster.cli.parser import Parser
 from keycluster.cli.tree import build_parser
@@ -44,7 +45,7 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
             from keycluster.cli.common.environment_file import use_bucket_variables
 
             use_bucket_variables(bucket_file)
-        with _without_root(options):
+        with accepted_risks(options), _without_root(options):
             status: int | None = options.run(options, output)
         if sys.stdout is not None:
             sys.stdout.flush()

@@ -14,6 +14,7 @@ import os
 import shutil
 import signal
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from string import Template
@@ -47,6 +48,7 @@ from keycluster.node.membership.endpoint_node import EndpointNode
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import JoinFailed, join_region
 from keycluster.node.seals.sealing import SealError
+from keycluster.node.settings.seals import SealConfig
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.storage.data_directory import DirectoryTaken, holds_node
 
@@ -101,9 +103,20 @@ def read_settings(path: Path) -> Settings:
 
 class PodSetup:
     def __init__(
-        self, settings: Settings, *, pod: str, host: str, api: KubernetesApi, environment: Environment
+        self,
+        settings: Settings,
+        *,
+        pod: str,
+        host: str,
+        api: KubernetesApi,
+        environment: Environment,
+        check_seals: Callable[[list[SealConfig], Path], None],
     ) -> None:
-        """`host` is the name of the Kubernetes node that runs the pod."""
+        """`host` is the name of the Kubernetes node that runs the pod.
+
+        `check_seals` gets a new node's seals and data directory, and raises if they are unsafe (safety rule 7).
+        """
+        self._check_seals = check_seals
         self._settings, self._pod, self._host = settings, pod, host
         self._api, self._environment = api, environment
         self._secrets = RegionSecrets(
@@ -174,6 +187,8 @@ class PodSetup:
             self._publish_saved(self._runtime / "operator.json", has_node=has_node)
         if has_node:
             return
+        from_secret = self._runtime / "seal.key"  # The chart keeps it in memory.
+        self._check_seals([seal for seal in config.seal.each if seal.path != from_secret], config.data)
         operator = self._secrets.read()
         if ENDPOINTS not in operator.data:
             self._found(config, operator)

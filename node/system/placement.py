@@ -44,15 +44,15 @@ def share_disk(one: Path, other: Path) -> bool:
 
 def key_files_on_data_disk(seals: SealConfig, data: Path) -> tuple[str, ...]:
     """Returns the files with which the thief of a node's data disk could unseal it. Raises OSError."""
-    return tuple(str(path) for seal in seals.each for path in _exposed_files(seal, data))
+    return tuple(str(path) for seal in seals.each for path in files_on_data_disk(seal, data) if path.exists())
 
 
-def _exposed_files(seal: SealConfig, data: Path) -> list[Path]:
-    """Returns the files that hold the seal's secret, if all are on the data disk. Raises OSError."""
+def files_on_data_disk(seal: SealConfig, data: Path) -> list[Path]:
+    """Returns the files that hold, or will hold, the seal's secret, if all are on the data disk. Raises OSError."""
     files = []
     if seal.kind is SealKind.COMMAND:
         files = plain_files(seal)
-    elif seal.kind is SealKind.KEY_FILE and seal.path is not None and seal.path.exists():
+    elif seal.kind is SealKind.KEY_FILE and seal.path is not None:
         files = [seal.path]
     return files if all(not path.is_fifo() and share_disk(path, data) for path in files) else []
 

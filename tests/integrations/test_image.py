@@ -67,7 +67,8 @@ def test_a_node_serves_without_root_and_delivers_its_trail(container: Container,
     )
     container.variables = minio.variables
     region = "--endpoints", "/etc/keycluster/region.json"
-    container.run("keycluster", "region", "init", "--config", "/etc/keycluster/node.toml", *region)
+    init = "region", "init", "--config", "/etc/keycluster/node.toml", "--accept-risk", "seal-on-data-disk"
+    container.run("keycluster", *init, *region)
     assert not container.is_healthy()
 
     def delivered() -> set[tuple[str, str]]:

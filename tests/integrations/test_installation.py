@@ -100,7 +100,7 @@ def test_failed_tests_change_nothing(site: Site) -> None:
     for command, cause in (
         (f"{join} {tang}:81", "can't seal this node"),
         (f"{join} {tang}#{'A' * 43}", "can't seal this node"),
-        (f"{join} key-file:/tmp/seal.key", "the service can't see"),
+        (f"{join} key-file:/tmp/seal.key --accept-risk seal-on-data-disk", "the service can't see"),
         (f"AWS_SECRET_ACCESS_KEY=wrong {join} {tang}", "403|SignatureDoesNotMatch"),
         (f"{join} {tang} --az room-e", "admits a learner in AZ room-d"),
         (f"{join} {tang} --host nowhere.example.net", "doesn't resolve"),
@@ -120,6 +120,7 @@ def test_setup_is_killed_at_each_call_of_systemd(site: Site, step: str) -> None:
     thumbprint = site["kms"].run("tang-show-keys").strip()
     command = "keycluster setup --token-file token --host d.example.net"
     command += f" --seal tang:http://tang.example.net#{thumbprint} --seal key-file:/srv/seal/key"
+    command += " --accept-risk seal-on-data-disk"
     keys = {"AWS_ACCESS_KEY_ID": USER, "AWS_SECRET_ACCESS_KEY": PASSWORD}
     assert "status 137" in machine.run(f"chmod +x {killing}; {command} || echo status $?; rm {killing}", keys)
     assert "node d of region on-prem-1 is serving" in machine.run(command)

@@ -11,6 +11,8 @@ from contextlib import ExitStack
 
 import pytest
 
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.secret_places import check_new_seals
 from keycluster.kubernetes.api_client import ApiError, KubernetesApi
 from keycluster.kubernetes.errors import SetupError
 from keycluster.kubernetes.pod_setup import PodSetup, Settings
@@ -94,7 +96,14 @@ class Cluster:
             volume=str(self.volume(pod)),
             runtime=str(self.directory / pod / "run"),
         )
-        return PodSetup(settings, pod=pod, host=f"host-{pod}", api=self.api, environment=real_environment())
+        return PodSetup(
+            settings,
+            pod=pod,
+            host=f"host-{pod}",
+            api=self.api,
+            environment=real_environment(),
+            check_seals=check_new_seals,
+        )
 
     def confirmed_founder(self):
         """Returns the first pod, after the others have confirmed their empty volumes to it."""
@@ -252,3 +261,12 @@ def test_pods_join_and_the_first_replaces_its_lost_node_under_a_quorum(cluster):
         run(PODS[0], replacement)
         assert [old == new for old, new in zip(before, listed(), strict=True)] == [False, True, True]
         wait_for(lambda: voters() == listed())
+
+
+def test_a_pod_enrols_no_key_file_on_its_data_volume(tmp_path, monkeypatch):
+    monkeypatch.delenv("KEYCLUSTER_ACCEPT_RISKS")
+    cluster, pod = Cluster(tmp_path), PODS[0]
+    template = tmp_path / pod / "template"
+    template.write_text(template.read_text().replace("seal.key", f"{cluster.volume(pod)}/own.key"))
+    with pytest.raises(CommandFailed, match="same disk"):
+        cluster.start(pod).attempt()

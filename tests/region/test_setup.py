@@ -135,7 +135,7 @@ def test_shares_of_a_killed_attempt_are_replaced_but_never_those_of_a_region(mac
 def test_mistakes_change_nothing(machine: SetupMachine) -> None:
     create = ("setup", *machine.options, "--new-region", "on-prem-1", "--az", "a")
     assert "--bucket or --no-bucket is needed" in machine.run(*create, status=2)
-    assert "needs --custodian" in machine.run(*machine.create, "--shares-to", f"{machine.directory}/shares", status=2)
+    assert "needs --custodian" in machine.run(*machine.create, "--shares-to", f"{machine.directory}/shares", status=1)
     assert "--shares needs --shares-to" in machine.run(*machine.create, "--shares", "2/3", status=2)
     with socket.create_server((machine.host, 7802)):
         assert "native.listen" in machine.run(*machine.create, status=1)

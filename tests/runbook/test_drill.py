@@ -48,7 +48,8 @@ def test_doctor_names_shares_that_the_nodes_sandbox_hides(site, directory):
     """Release 0.6.0 could leave them during the installation, and recorded their place."""
     site.lose("abc")
     machine, doctor = site.add("d"), "! keycluster doctor --endpoints region.json"
-    machine.run("keycluster setup --new-region other --az a --seal key-file --no-bucket --json")
+    seal = "--seal key-file --accept-risk seal-on-data-disk"
+    machine.run(f"keycluster setup --new-region other --az a {seal} --no-bucket --json")
     parent = directory.rpartition("/")[0]
     inode = int(machine.run(f"mkdir {directory}; touch {directory}/share-1.txt; stat --format=%i {parent}"))
     record = json.dumps({"directory": directory, "names": ["share-1.txt"], "ancestor": parent, "ancestor_inode": inode})

@@ -10,6 +10,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
 DISK, PLACE = "/media/officer", "s3://backups/hsm"
 TENANT = f"--tenant {DISK}/tenant"
 MEMBER = f"--config /etc/keycluster-hsm/hsm.toml {TENANT} --env-file bucket.env --seal key-file --az a"
+MEMBER += " --accept-risk seal-on-data-disk"
 PASSPHRASE = [("directory: ", "a long passphrase")]
 
 

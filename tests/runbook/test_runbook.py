@@ -26,6 +26,7 @@ READY = f"keycluster node ready --config {CONFIG} || true"
 CONFIRM = (
     f"keycluster region confirm-restore --trail s3://kms --env-file {ENVIRONMENT} --replay --accept-unsigned --yes"
 )
+ONE_DISK = {"KEYCLUSTER_ACCEPT_RISKS": "seal-on-data-disk"}
 
 
 def current_material(site: Site, key: str) -> str:
@@ -162,8 +163,9 @@ def test_archive(site: Site) -> None:
     later = desk.run("keycluster key create").strip()
     wait_for(lambda: "not backed up: 0 keys" in desk.run("keycluster status"))
     shutil.copy(desk.file("bucket.env"), second.file("."))
+    second.environment |= ONE_DISK
     with section("restore", "Restore beside a running region") as step:
-        shown = step(second, site.shares, BEFORE=before, KEY_ACCOUNT=ACCOUNT)
+        shown = step(second, site.shares, BEFORE=before, KEY_ACCOUNT=ACCOUNT, SEAL="key-file")
     assert all(text in shown for text in (later, "aws.proxies", "public address", "systemctl enable --now keycluster"))
     assert second.run("keycluster data decrypt --in kept.b64 --endpoints /etc/keycluster/region.json") == "kept\n"
     assert desk.run("keycluster backup verify s3://kms --env-file bucket.env").count("is whole") == 1
@@ -292,8 +294,9 @@ def test_seals(site: Site) -> None:
     site["b"].run(
         f"chmod 644 /etc/keycluster/add.toml; keycluster seal change --config {CONFIG} --add /etc/keycluster/add.toml"
     )
+    machine.environment |= ONE_DISK
     with section("seals", "Change a seal") as step:
-        step(machine, OLD="/etc/keycluster/tang-tang.example.net.jwe")
+        step(machine, NEW="/etc/keycluster/seal-2.key", OLD="/etc/keycluster/tang-tang.example.net.jwe")
         step(machine, [("New passphrase: ", passphrase), ("Once more: ", passphrase)])
         machine.run("rm /etc/keycluster/*.key")
         step(machine, [("Passphrase: ", passphrase)])

@@ -59,6 +59,7 @@ def _add_access_keys(keys: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "create",
         "create an access key; its secret is shown only once",
         iam_credentials.create_access_key,
+        has_secret=True,
         examples=["--user alice --save alice.json"],
     )
     add_file_options(create)

@@ -22,7 +22,9 @@ DESCRIPTION: Final = (
 
 
 def add_to(group: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    assume = region_command(group, "assume-role", "assume a role and get temporary credentials", assume_role)
+    assume = region_command(
+        group, "assume-role", "assume a role and get temporary credentials", assume_role, has_secret=True
+    )
     assume.add_argument("role", metavar="ROLE", help="the role's ARN, or its name in this account")
     assume.add_argument(
         "--session",
@@ -45,7 +47,7 @@ def add_to(group: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     add_file_options(assume)
     token = region_command(
         group, "get-session-token", "get temporary credentials for the caller itself", get_session_token,
-        description=DESCRIPTION,
+        description=DESCRIPTION, has_secret=True,
     )  # fmt: skip
     token.add_argument(
         "--minutes",

@@ -17,7 +17,12 @@ if TYPE_CHECKING:
 def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     services = noun(commands, "service")
     create = region_command(
-        services, "create", "register a service and print its access key (operators only)", _create, custody=True
+        services,
+        "create",
+        "register a service and print its access key (operators only)",
+        _create,
+        custody=True,
+        has_secret=True,
     )
     create.add_argument("name", metavar="NAME", help="2 to 32 lowercase letters and digits, such as objects")
     create.add_argument(

@@ -34,6 +34,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "open an account with its first administrator (operators only)",
         _create,
         description=CREATE,
+        has_secret=True,
         custody=True,
         examples=["acme --save acme.json", "acme --trust-policy trust.json"],
     )

@@ -12,6 +12,7 @@ from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.node_setup import config_and_environment
 from keycluster.cli.common.output import Output, printable, when
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key
+from keycluster.cli.common.secret_places import check_new_node
 from keycluster.cli.common.trail_files import parse_source
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.types import SECOND, AccountId
@@ -24,6 +25,7 @@ from keycluster.node.membership.shared_settings import FormerSettings
 
 def restore(options: argparse.Namespace, output: Output) -> None:
     config, environment = config_and_environment(options)
+    check_new_node(config)
     place, account = parse_source(options.backup), AccountId(options.account)
     if isinstance(place, Bucket):
         use_bucket_variables(default_file(options.config))

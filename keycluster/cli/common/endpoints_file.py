@@ -26,7 +26,9 @@ class Endpoints:
         return f"Endpoints(regions={sorted(self.regions)}, account={self.account})"
 
 
-def write_endpoints(path: Path, endpoints: Endpoints, *, replaces: FileKind = FileKind.ENDPOINTS) -> None:
+def write_endpoints(
+    path: Path, endpoints: Endpoints, *, replaces: FileKind = FileKind.ENDPOINTS, is_secret: bool = True
+) -> None:
     """Writes the file atomically, so that readers never see half of it."""
     content = {
         "regions": {
@@ -38,7 +40,7 @@ def write_endpoints(path: Path, endpoints: Endpoints, *, replaces: FileKind = Fi
         "ca_file": endpoints.ca_file,
         **({} if endpoints.hsm is None else {"hsm": endpoints.hsm}),
     }
-    write_private(path, json.dumps(content, indent=2) + "\n", replaces=replaces)
+    write_file(path, f"{json.dumps(content, indent=2)}\n".encode(), replaces=replaces, is_secret=is_secret)
 
 
 def write_private(path: Path, text: str, *, replaces: FileKind | None = None) -> None:

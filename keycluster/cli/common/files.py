@@ -25,6 +25,7 @@ from typing import Any, BinaryIO, Final
 from keycluster.cli.common.arguments import STANDARD_STREAM
 from keycluster.cli.common.file_kinds import IRREPLACEABLE, KEY_FILE_BYTES, FileKind, kind_of, kind_of_content
 from keycluster.cli.common.output import CommandFailed, reason
+from keycluster.cli.common.secret_places import keep_private
 from keycluster.client import system
 
 FILE_MODE: Final = 0o600
@@ -85,6 +86,7 @@ def written(
     force: bool | None = None,
     check: Check | None = None,
     is_public: bool = False,
+    is_secret: bool = False,
     reserve: int = 0,
 ) -> Iterator[Target]:
     """Opens a file to write. A regular file appears, with mode 0600, only if the block doesn't raise.
@@ -94,6 +96,7 @@ def written(
     `force`: the command's --force, or None if it has no such option.
     `check`: a further condition for replacing a file, which --force doesn't lift.
     `is_public`: the file has no secret, and gets the mode that the umask gives.
+    `is_secret`: the content isn't encrypted, so a file that others can read is refused before the block runs.
     `reserve`: disk space to allocate before the block runs, so that a full disk stops the work before it begins.
     Raises CommandFailed or OSError.
     """
@@ -111,6 +114,8 @@ def written(
         target, descriptor = _resolved(path)
         if descriptor is not None:
             with Target(os.dup(descriptor), path) as file:
+                if is_secret:
+                    keep_private(file.fileno(), "the file on standard output" if descriptor == 1 else str(path))
                 yield file
         elif target.exists() and not target.is_file():
             with Target(system.open_binary(target, os.O_WRONLY), path) as file:
@@ -119,6 +124,8 @@ def written(
             if target.exists():
                 check_replaceable(target, replaces)
             with _replaced(target, path, check_again) as file:
+                if is_secret:  # Some file systems, such as a USB stick's FAT, ignore a new file's mode.
+                    keep_private(file.fileno(), str(path))
                 if is_public:
                     system.apply_umask(file.fileno())
                 if reserve:
@@ -131,14 +138,20 @@ def written(
 
 
 def write_file(
-    path: Path, content: bytes, *, replaces: FileKind | None, force: bool | None = None, is_public: bool = False
+    path: Path,
+    content: bytes,
+    *,
+    replaces: FileKind | None,
+    force: bool | None = None,
+    is_public: bool = False,
+    is_secret: bool = False,
 ) -> None:
     """Writes a complete file through `written`. Raises CommandFailed or OSError."""
-    with written(path, replaces=replaces, force=force, is_public=is_public) as file:
+    with written(path, replaces=replaces, force=force, is_public=is_public, is_secret=is_secret) as file:
         file.write(content)
 
 
-def write_new_files(directory: Path, files: Mapping[str, bytes]) -> None:
+def write_new_files(directory: Path, files: Mapping[str, bytes], *, is_secret: bool = True) -> None:
     """Writes all of these files (0600) or none, and replaces nothing. Creates the directory (0700) if it is missing.
 
     Raises CommandFailed or OSError.
@@ -148,7 +161,7 @@ def write_new_files(directory: Path, files: Mapping[str, bytes]) -> None:
     done: list[Path] = []
     try:
         for name, content in files.items():
-            write_file(directory / name, content, replaces=FileKind.EMPTY)
+            write_file(directory / name, content, replaces=FileKind.EMPTY, is_secret=is_secret)
             done.append(directory / name)
         system.sync_directory(directory.parent)
     except BaseException:

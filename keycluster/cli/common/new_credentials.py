@@ -123,7 +123,7 @@ def _save(path: Path, options: argparse.Namespace, output: Output, create: Calla
     render = _endpoints if options.save else _variables
     # Rendering now raises any error before the key exists.
     size = len(render(NewCredentials(None, "", ""), options)) + SECRET_BYTES_MAX
-    with ExitStack() as delivery, written(path, replaces=FileKind.EMPTY, reserve=size) as file:
+    with ExitStack() as delivery, written(path, replaces=FileKind.EMPTY, is_secret=True, reserve=size) as file:
         made = create()
         delivery.enter_context(_delivering(made, options))  # It also covers the sync and the naming of the file.
         file.write(render(made, options).encode())

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.output import CommandFailed, printable
+from keycluster.cli.common.secret_places import check_clear_shares
 from keycluster.cli.common.text_files import input_lines, read_bytes
 from keycluster.host.text import read_text
 
@@ -107,7 +108,7 @@ def new_recovery_key(
             after_printing(shares)
         else:
             before_writing(files)
-            _write_shares(files, options.shares_to)
+            _write_shares(files, options.shares_to, is_secret=not custodians)
             # The command can still fail, and with --json scripts parse standard error as one JSON object.
             if custodians and not options.json:
                 _print_recipients(custodians)
@@ -115,10 +116,17 @@ def new_recovery_key(
     return NewRecoveryKey(key, hand_out)
 
 
-def can_hand_out(options: argparse.Namespace, *, json: bool) -> bool:
-    """Whether there is a terminal or a directory to receive the shares. Raises CommandFailed."""
+def can_hand_out(
+    options: argparse.Namespace, *, json: bool, is_on_node: bool = False, backup: Path | None = None
+) -> bool:
+    """Whether there is a terminal or a directory to receive the shares. Raises CommandFailed for an unsafe directory.
+
+    `is_on_node` and `backup` are those of `check_clear_shares`.
+    """
     if options.custodians and options.shares_to is None:
         raise CommandFailed("--custodian needs --shares-to DIR", status=2)
+    if options.shares_to is not None and not options.custodians:
+        check_clear_shares(options.shares_to, is_on_node=is_on_node, backup=backup)
     return options.shares_to is not None or (not json and sys.stdout is not None and sys.stdout.isatty())
 
 
@@ -243,12 +251,12 @@ def _print_shares(texts: list[str]) -> None:
     sys.stdout.flush()
 
 
-def _write_shares(files: dict[str, bytes], folder: Path) -> None:
+def _write_shares(files: dict[str, bytes], folder: Path, *, is_secret: bool) -> None:
     from keycluster.cli.common.files import write_new_files
 
     if os.path.lexists(folder):
         raise CommandFailed(f"{folder} exists", hint="shares are only written to a new directory")
-    write_new_files(folder, files)
+    write_new_files(folder, files, is_secret=is_secret)
 
 
 def _print_recipients(custodians: list[Custodian]) -> None:

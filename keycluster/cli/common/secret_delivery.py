@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 
 from keycluster.cli.common.output import CommandFailed, reason
+from keycluster.cli.common.secret_places import keep_stdout_private
 from keycluster.client import system
 
 _postponed: list[int] = []
@@ -21,9 +22,10 @@ def is_stop_requested() -> bool:
 
 
 def check_stdout() -> None:
-    """Raises CommandFailed if standard output is closed, because Python would silently discard the secret."""
+    """Raises CommandFailed if others can read standard output, or if it is closed: Python would discard the secret."""
     if sys.stdout is None:
         raise CommandFailed("standard output is closed, so the new secret couldn't be shown: nothing was created")
+    keep_stdout_private()
 
 
 @contextmanager

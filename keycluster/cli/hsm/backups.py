@@ -28,7 +28,7 @@ from keycluster.cli.common.recovery_shares import can_hand_out, new_recovery_key
 from keycluster.cli.common.secret_input import read_secret, read_secret_variants
 from keycluster.cli.hsm.backup_report import backup_states, state_lines, states_json
 from keycluster.cli.hsm.backup_source import BackupSource, reading
-from keycluster.cli.hsm.ceremony import member_config, token_pins
+from keycluster.cli.hsm.ceremony import new_member_config, token_pins
 from keycluster.cli.hsm.device_key import key_json, needed_lines
 from keycluster.cli.hsm.member_files import generate_files
 from keycluster.cli.hsm.quorum import quorum_json, quorum_text
@@ -87,12 +87,12 @@ LATER_DEVICE_KEY_TEXT: Final = (
 )
 
 
-def check_shares_place(options: argparse.Namespace, output: Output) -> None:
+def check_shares_place(options: argparse.Namespace, output: Output, *, backup: Path | None = None) -> None:
     """Checks that the secret shares of a new backup recovery key can be saved or displayed as `options` ask.
 
     Raises CommandFailed otherwise.
     """
-    if not can_hand_out(options, json=output.json):
+    if not can_hand_out(options, json=output.json, backup=backup):
         raise CommandFailed(
             "the shares can't be shown, because standard output is not a terminal or --json is given",
             hint="run it at a terminal, or give --shares-to DIR",
@@ -257,7 +257,7 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     if options.node or options.az or options.address or options.seal or options.kmip_address:
         options.s3_url, options.env_file = None, options.bucket_file  # The new member's backups need them too.
         generate_files(options, output)
-    config, pins, environment = member_config(options), token_pins(options), real_environment()
+    config, pins, environment = new_member_config(options), token_pins(options), real_environment()
     directory, disk = options.tenant, environment.disk
     source = BackupSource(options)
     file, content = source.newest.file, source.newest.content

@@ -15,6 +15,7 @@ from keycluster.cli.common.installation import start_command
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cli.common.secret_input import read_secret, read_secret_variants
+from keycluster.cli.common.secret_places import check_new_node
 from keycluster.cli.hsm.member_files import generate_files
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.hsm import KMS_USER
@@ -45,6 +46,12 @@ def member_config(options: argparse.Namespace) -> HsmConfig:
         raise CommandFailed(str(error)) from None
 
 
+def new_member_config(options: argparse.Namespace) -> HsmConfig:
+    """Like `member_config`, for a command that may enrol the member's seals."""
+    check_new_node(config := member_config(options))
+    return config
+
+
 def token_pins(options: argparse.Namespace) -> TokenPins | None:
     files = getattr(options, "so_pin_file", None), getattr(options, "user_pin_file", None)
     if files == (None, None):
@@ -59,10 +66,10 @@ def init(options: argparse.Namespace, output: Output) -> None:
 
     Also creates the cluster's CA in the directory given by --tenant, unless one is already there.
     """
-    generate_files(options, output)
-    config, pins, environment = member_config(options), token_pins(options), real_environment()
-    folder, disk = options.tenant, environment.disk
     check_stdout()
+    generate_files(options, output)
+    config, pins, environment = new_member_config(options), token_pins(options), real_environment()
+    folder, disk = options.tenant, environment.disk
     is_new = not has_tenant(folder, disk=disk)
     passphrases = read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION, confirm=is_new)
     password = new_password(environment.entropy)
@@ -101,7 +108,7 @@ def init(options: argparse.Namespace, output: Output) -> None:
 def join(options: argparse.Namespace, output: Output) -> None:
     """Adds the HSM node that --config describes to the cluster. Raises CommandFailed."""
     generate_files(options, output)
-    config, pins = member_config(options), token_pins(options)
+    config, pins = new_member_config(options), token_pins(options)
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> HsmMember:
         await officer.learn_members()

@@ -13,7 +13,8 @@ from keycluster.cli.common.installation import HSM_CONFIG, HSM_DATA
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.seal_options import Seals, read_seals
-from keycluster.node.hsm.config import hsm_config_of, write_hsm_config
+from keycluster.cli.common.secret_places import check_new_node
+from keycluster.node.hsm.config import HsmConfig, hsm_config_of, write_hsm_config
 from keycluster.node.settings.addresses import join_address, split_address
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.system.environment import real_environment
@@ -36,7 +37,8 @@ def generate_files(options: argparse.Namespace, output: Output) -> None:
     path, environment, dialogue = options.config.absolute(), real_environment(), Dialogue(output)
     try:
         seals = read_seals(options.seal)
-        text = _config_text(options, path, seals).encode()
+        config = _config(options, path, seals)
+        text = (_HEAD + write_hsm_config(config)).encode()
     except (ValueError, ConfigError) as error:
         raise CommandFailed(str(error), status=2) from None
     if not path.parent.is_dir():
@@ -44,6 +46,7 @@ def generate_files(options: argparse.Namespace, output: Output) -> None:
     if environment.disk.read(path) not in (None, text):
         hint = "edit it, and leave out the options that generate it"
         raise CommandFailed(f"{options.config} exists, with other settings than these options", hint=hint)
+    check_new_node(config)  # Now, or the refused configuration would block the corrected command.
     files = {
         server.file_name: server.new_secret(environment.entropy)
         for server in seals.tang_servers.values()
@@ -59,7 +62,7 @@ def generate_files(options: argparse.Namespace, output: Output) -> None:
         dialogue.tell(f"wrote {path.with_name(name)}")
 
 
-def _config_text(options: argparse.Namespace, path: Path, seals: Seals) -> str:
+def _config(options: argparse.Namespace, path: Path, seals: Seals) -> HsmConfig:
     if seals.has_pipe:  # Enrolment would wait at the pipe, with no prompt.
         raise ValueError("--seal: begin with another kind, and add a passphrase with `keycluster seal change`")
     table = {
@@ -72,7 +75,7 @@ def _config_text(options: argparse.Namespace, path: Path, seals: Seals) -> str:
     }
     if options.kmip_address is not None:
         table["kmip"] = _listener(options.kmip_address)
-    return _HEAD + write_hsm_config(hsm_config_of(table, folder=path.parent))
+    return hsm_config_of(table, folder=path.parent)
 
 
 def _listener(address: str) -> dict[str, str]:

@@ -25,6 +25,7 @@ from keycluster.cli.common.key_names import KEY_HELP, key_id_of
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.common.progress import byte_progress
+from keycluster.cli.common.secret_places import keep_stdout_private
 from keycluster.cli.common.text_files import TooLong, read_bytes
 from keycluster.cli.common.traits import Traits
 from keycluster.cli.keys import encryption_algorithms as algorithms
@@ -54,6 +55,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "decrypt",
         "decrypt the output of `encrypt`",
         _decrypt,
+        has_secret=True,
         examples=["--context tenant=acme --in secret.b64"],
     )
     decrypt.add_argument(
@@ -70,11 +72,17 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     )
     _algorithm_option(re_encrypt, "--source-algorithm")
     data_key = _command(
-        commands, "generate-data-key", "generate a data key and print its plaintext and ciphertext", _data_key
+        commands,
+        "generate-data-key",
+        "generate a data key and print its plaintext and ciphertext",
+        _data_key,
+        has_secret=True,
     )
     data_key.add_argument("--key", required=True, metavar="KEY", help=KEY_HELP)
     data_key.add_argument("--without-plaintext", action="store_true", help="print only the ciphertext")
-    random = _command(commands, "random", "generate random bytes and print them in Base64", _random, context=False)
+    random = _command(
+        commands, "random", "generate random bytes and print them in Base64", _random, context=False, has_secret=True
+    )
     random.add_argument("bytes", type=int, help="the number of bytes, 1 to 1024")
     for name, help_text, run, traits in (
         (
@@ -87,7 +95,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
             "decrypt-file",
             "decrypt the output of `encrypt-file`",
             _decrypt_file,
-            Traits(examples=["dump.sql.enc dump.sql"]),
+            Traits(has_secret=True, examples=["dump.sql.enc dump.sql"]),
         ),
     ):
         parser = _command(commands, name, help_text, run, **traits)
@@ -231,6 +239,7 @@ def _encrypt(options: argparse.Namespace, output: Output) -> None:
 
 
 def _decrypt(options: argparse.Namespace, output: Output) -> None:
+    keep_stdout_private()
     ciphertext, context = _read_ciphertext(options), context_of(options.context)
     with _hint_at_rsa(ciphertext, "--key and the --algorithm"):
         answer = with_client(
@@ -297,6 +306,8 @@ def _data_key(options: argparse.Namespace, output: Output) -> None:
             timeout=options.timeout,
         )
 
+    if not options.without_plaintext:
+        keep_stdout_private()
     answer = with_client(options, act)
     lines = [base64.b64encode(answer.ciphertext_blob).decode()]
     if not options.without_plaintext:
@@ -305,6 +316,7 @@ def _data_key(options: argparse.Namespace, output: Output) -> None:
 
 
 def _random(options: argparse.Namespace, output: Output) -> None:
+    keep_stdout_private()
     answer = with_client(
         options, lambda client: client.generate_random(number_of_bytes=options.bytes, timeout=options.timeout)
     )
@@ -345,14 +357,20 @@ def _decrypt_file(options: argparse.Namespace, output: Output) -> None:
             progress=progress,
         )
 
-    _file_to_file(options, output, "decrypting", work, replaces=_kind_in_place(options))
+    _file_to_file(options, output, "decrypting", work, replaces=_kind_in_place(options), is_secret=True)
 
 
 Work = Callable[["KeyClient", BinaryIO, BinaryIO, Callable[[int], None]], Awaitable[Any]]
 
 
 def _file_to_file(
-    options: argparse.Namespace, output: Output, verb: str, work: Work, *, replaces: FileKind | None
+    options: argparse.Namespace,
+    output: Output,
+    verb: str,
+    work: Work,
+    *,
+    replaces: FileKind | None,
+    is_secret: bool = False,
 ) -> None:
     from keycluster.cli.common.files import open_source, written
 
@@ -368,7 +386,7 @@ def _file_to_file(
         size = status.st_size if stat.S_ISREG(status.st_mode) else None
         try:
             with (
-                written(options.sink, replaces=replaces, force=options.force) as sink,
+                written(options.sink, replaces=replaces, force=options.force, is_secret=is_secret) as sink,
                 byte_progress(f"{verb} {options.source.name}", size, output) as show,
             ):
                 result = with_client(options, lambda client: work(client, source, sink, count))

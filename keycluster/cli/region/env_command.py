@@ -21,6 +21,7 @@ from keycluster.cli.common.connection import (
 )
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.secret_places import keep_stdout_private
 
 DESCRIPTION: Final = (
     "Prints the endpoint, region and credentials for AWS's SDKs and tools. To use them in this shell, run "
@@ -42,7 +43,9 @@ _PROFILE_SETTINGS: Final = {
 
 
 def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser("env", help=SUMMARIES["env"], description=DESCRIPTION, examples=["--dir demo"])
+    parser = commands.add_parser(
+        "env", help=SUMMARIES["env"], description=DESCRIPTION, has_secret=True, examples=["--dir demo"]
+    )
     parser.add_argument("--json", action="store_true", help="print the variables as JSON")
     parser.add_argument(
         "--format",
@@ -86,6 +89,7 @@ def _profile_name(text: str) -> str:
 
 
 def _run(options: argparse.Namespace, output: Output) -> None:
+    keep_stdout_private()
     variables = _variables(options)
     for name, value in variables.items():
         if not value.isprintable():

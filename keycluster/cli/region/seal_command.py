@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.common.secret_places import check_new_seals
 
 if TYPE_CHECKING:
     from keycluster.cluster.environment import Environment
@@ -45,7 +46,9 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         ("test", "check that each seal opens the node", TEST_DESCRIPTION, _test),
         ("change", "add, remove or replace a node's seals", CHANGE_DESCRIPTION, _change),
     ):
-        parser = parsers[name] = group.add_parser(name, help=help_text, description=description)
+        parser = parsers[name] = group.add_parser(
+            name, help=help_text, description=description, has_secret=name == "change"
+        )
         parser.add_argument(
             "--config", type=Path, required=True, metavar="FILE", help="the node's configuration (TOML)"
         )
@@ -59,7 +62,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "--key-file",
         type=Path,
         metavar="FILE",
-        help="replace the node's only seal with this key file, outside the data directory; created if it doesn't exist",
+        help="replace the node's only seal with this key file, off the data disk; created if it doesn't exist",
     )
     kind.add_argument(
         "--passphrase", action="store_true", help="replace the node's only seal with a passphrase of at least 12 bytes"
@@ -235,6 +238,7 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     invoked_by = printable(os.environ.get("SUDO_USER") or f"uid {os.getuid()}")[:64]
     become_editor(options.config)
     become_owner(config.data)
+    check_new_seals(_to_enrol(options, config, wanted, environment), config.data)
 
     passphrases = _Passphrases(config.seal, is_lost=options.lost_passphrase)
     arguments: dict[str, Any] = {
@@ -265,6 +269,25 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     paired = pair_slots(wanted, slots, owner_of(config, environment.disk))
     retained = [slot.name for slot in slots if slot not in paired.values()]
     _report_change(options, output, config, wanted, is_changed=is_changed, retained=retained)
+
+
+def _to_enrol(
+    options: argparse.Namespace, config: HasSeal, wanted: SealConfig, environment: Environment
+) -> list[SealConfig]:
+    """Returns the wanted seals that the node doesn't keep. A kept one must not block a change, or `--sync` a start."""
+    from keycluster.node.seals.sealing import SealError, read_sealed
+    from keycluster.node.seals.slots import pair_slots, slots_of
+    from keycluster.node.seals.source import owner_of
+
+    if options.key_file is not None:
+        return [] if wanted == config.seal and options.key_file.exists() else [wanted]
+    try:
+        slots = slots_of(read_sealed(config.data, environment.disk))
+    except SealError as error:
+        raise CommandFailed(str(error)) from None
+    enrolled = pair_slots(config.seal, slots, owner_of(config, environment.disk))
+    kept = [seal for seal in config.seal.each if seal.name in enrolled and enrolled[seal.name].is_current(seal)]
+    return [seal for seal in wanted.each if seal not in kept or seal.name in options.remove]
 
 
 def _report_change(

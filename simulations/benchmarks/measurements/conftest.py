@@ -3,11 +3,14 @@
 Each is skipped unless its environment variable is set; `tests/README.md` has the commands.
 """
 
+import os
 from collections.abc import Iterator
 
 import pytest
 
 from tests.support.region.dev_region import DevRegion, dev_region
+
+os.environ["KEYCLUSTER_ACCEPT_RISKS"] = "seal-on-data-disk,shares-beside-data"  # As in tests/conftest.py.
 
 
 @pytest.fixture(scope="module")

@@ -63,7 +63,8 @@ def run_commands(page: str, commands: list[str], folder: Path) -> str:
 
 
 def _variables(folder: Path, path: str) -> dict[str, str]:
-    return {**os.environ, "PATH": f"{folder}{os.pathsep}{path}", "AWS_EC2_METADATA_DISABLED": "true"}
+    as_a_reader = {"KEYCLUSTER_ACCEPT_RISKS": "", "AWS_EC2_METADATA_DISABLED": "true"}
+    return {**os.environ, "PATH": f"{folder}{os.pathsep}{path}", **as_a_reader}
 
 
 def _run(command: list[str], folder: Path, environment: Mapping[str, str]) -> str:

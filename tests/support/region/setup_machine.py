@@ -37,6 +37,7 @@ class SetupMachine:
         stored = re.compile("(?i)AWS_|.*_PROXY|SSL_CERT_")  # `setup` stores these from its shell.
         inherited = {name: value for name, value in os.environ.items() if not stored.match(name)}
         self.variables = inherited | {"HOME": str(directory), "KEYCLUSTER_ENDPOINTS": str(self.endpoints)}
+        self.variables["KEYCLUSTER_ACCEPT_RISKS"] = "seal-on-data-disk"
 
     def use_custodians(self) -> None:
         """Makes `create` encrypt the shares of a recovery key to three custodians, of whom two are needed."""

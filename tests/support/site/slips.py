@@ -106,6 +106,7 @@ def keep_versions(site: Site) -> None:
 
 def file_other_shares(site: Site) -> None:
     rehearsal = "keycluster setup --new-region on-prem-1 --az room-a --seal key-file --no-bucket"
+    rehearsal += " --accept-risk seal-on-data-disk"
     site.shares = typed_shares(site.add("d").run(rehearsal, typed=[("written down: ", "yes")]))
     site.lose("d")
 
