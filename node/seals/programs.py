@@ -14,9 +14,10 @@ import selectors
 import signal
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
@@ -223,6 +224,39 @@ def _run(
     given: bytes = b"",
 ) -> _Result:
     """Runs a program within the seal's timeout. Its whole process group is killed on return, whatever the cause."""
+    with _deferred_signals() as signals, _started(command, seal, inherited) as process:
+        try:
+            output, errors = _communicate(process, given, signals, seconds=seal.timeout_seconds, output_max=output_max)
+        except TimeoutError as error:
+            raise SealUnavailable(f"{label} didn't finish within {seal.timeout_seconds} s") from error
+        except InterruptedError:
+            raise SealUnavailable(f"{label} was interrupted") from None
+    if len(output) > output_max:
+        raise SealError(f"{label} printed more than {output_max} bytes")
+    return _Result(process.returncode, output, errors)
+
+
+@contextmanager
+def _deferred_signals() -> Iterator[Sequence[int]]:
+    """Collects SIGTERM and SIGINT, and delivers them on exit.
+
+    A handler that raises inside `Popen` would lose the id of a program that already runs, which then outlives the node.
+    """
+    received: list[int] = []
+    is_main = threading.current_thread() is threading.main_thread()  # Handlers run in no other thread.
+    numbers = [one for one in (signal.SIGTERM, signal.SIGINT) if is_main and signal.getsignal(one) != signal.SIG_IGN]
+    previous = {number: signal.signal(number, lambda number, _: received.append(number)) for number in numbers}
+    try:
+        yield received
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+        for number in received:
+            signal.raise_signal(number)
+
+
+@contextmanager
+def _started(command: Sequence[str], seal: SealConfig, inherited: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
     try:
         process = subprocess.Popen(  # noqa: S603
             command,
@@ -238,9 +272,7 @@ def _run(
         kind = SealError if isinstance(error, FileNotFoundError | PermissionError) else SealUnavailable
         raise kind(f"{Path(error.filename or command[0])} can't be run: {error.strerror}") from None
     try:
-        output, errors = _communicate(process, given, seconds=seal.timeout_seconds, output_max=output_max)
-    except TimeoutError as error:
-        raise SealUnavailable(f"{label} didn't finish within {seal.timeout_seconds} s") from error
+        yield process
     finally:
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(process.pid, signal.SIGKILL)
@@ -248,13 +280,10 @@ def _run(
             process.wait(KILLED_WITHIN_S)
         for pipe in filter(None, (process.stdin, process.stdout, process.stderr)):
             pipe.close()
-    if len(output) > output_max:
-        raise SealError(f"{label} printed more than {output_max} bytes")
-    return _Result(process.returncode, output, errors)
 
 
 def _communicate(
-    process: subprocess.Popen[bytes], given: bytes, *, seconds: float, output_max: int
+    process: subprocess.Popen[bytes], given: bytes, signals: Sequence[int], *, seconds: float, output_max: int
 ) -> tuple[bytes, bytes]:
     """Returns standard output and the end of standard error, once the program has exited or printed too much.
 
@@ -279,6 +308,8 @@ def _communicate(
                 break
             with suppress(RuntimeError):  # Raised outside trio's worker threads.
                 trio.from_thread.check_cancelled()
+            if signals:
+                raise InterruptedError
             if time.monotonic() > deadline:
                 raise TimeoutError
             for key, _ in ready:

@@ -1,6 +1,8 @@
 """A `command` seal's program is bounded in time and output, and gets and reveals no secret."""
 
 import os
+import signal
+import subprocess
 
 import psutil
 import pytest
@@ -63,6 +65,26 @@ def test_a_program_that_hangs_is_killed_with_its_children(tmp_path, then):
         command_secret(seal(f"sleep 60 >&- 2>&- & echo $! > pid; {then}", timeout_seconds=1, directory=tmp_path))
     pid = int((tmp_path / "pid").read_text())
     assert not psutil.pid_exists(pid) or has_exited(pid)
+
+
+def test_a_signal_during_the_programs_start_leaves_no_process(monkeypatch):
+    """On a busy machine, the program runs before `Popen` has returned."""
+    started = []
+
+    class Interrupted(subprocess.Popen):
+        def __init__(self, *arguments, **keywords):
+            super().__init__(*arguments, **keywords)
+            started.append(self.pid)
+            signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setattr(subprocess, "Popen", Interrupted)
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            command_secret(seal("exec sleep 20", timeout_seconds=600))
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    assert not psutil.pid_exists(*started)
 
 
 def has_exited(pid):
