@@ -38,6 +38,15 @@ from tests.support.node.hsm.token.faults import Faults, build
 from tests.support.region import buggy_handler
 from tests.support.region.archived_region import until_archived
 from tests.support.released import install_test_libraries, released_python
+from tests.support.stored.accounts import (
+    ACCOUNT_LIST,
+    GUARDRAIL,
+    GUARDRAIL_POLICY,
+    PLAINTEXT,
+    RECORDS,
+    STATES,
+    UNTIL,
+)
 from tests.support.stored.crashes import ACKNOWLEDGED, Acknowledged
 from tests.support.stored.device import DEVICE, DEVICE_BLOB, configure_device
 from tests.support.stored.features import MESSAGE, TIMEOUT_S, UNDELIVERED_CONTEXT, client_of, features_of
@@ -73,12 +82,12 @@ from tests.support.stored.timelines import ARCHIVE, TIMELINES, USER, StoredTimel
 from tests.support.waiting import until, wait_for
 
 FOLDER = Path(__file__).parent
-RELEASE = "0.6.0"
+RELEASE = "0.7.0"
 REGION = "on-prem-1"
 ACCOUNT = "111122223333"
 PEER, NATIVE, AWS, LINK, KMIP = range(17_801, 17_806)
 HSMS = ("hsm-a", "hsm-b")
-NETWORK = "127.41.12"
+NETWORK = "127.41.13"
 """Each recording has its own addresses, so that their tests can run concurrently. Change this for each release."""
 PUBLIC_ADDRESS = "https://kms.example.net"
 BUGGY = (buggy_handler.__file__, "CreateGroup")
@@ -315,10 +324,11 @@ def node_from_setup(region: Recording) -> list[str]:
         *(*KEYCLUSTER, "setup", "--no-service", "--no-bucket", "--new-region", REGION, "--account", ACCOUNT),
         *("--node", "a1", "--az", "room-a", "--host", host, "--listen", host, "--public-address", PUBLIC_ADDRESS),
         *("--config", config, "--data", "a1/data", "--seal", "key-file"),
-        *("--endpoints", ENDPOINTS, "--shares", "2/3", "--shares-to", SHARES),
+        *("--endpoints", ENDPOINTS),
     )
     region.start()
     trio.run(region.serve)
+    region.create_recovery_key()
     region.fill([])
     region.stop()
     config.write_text(config.read_text().replace(f"{config.parent}/", ""))
@@ -335,7 +345,7 @@ def two_timelines(region: Recording) -> list[str]:
     shutil.rmtree(region.folder / first.name)
     for name in (ENDPOINTS, CA_FILE):
         (region.folder / name).unlink()
-    replace(first, name="a2", settings=f"{first.settings}strict = true\n").configure(region.folder)
+    replace(first, name="a2").configure(region.folder)
     region.run(
         *(*KEYCLUSTER, "region", "restore", ARCHIVE, "--until", str(index), "--lose-later-keys", *region.shares()),
         *("--config", region.config("a2"), "--account", ACCOUNT, "--endpoints", ENDPOINTS),
@@ -361,7 +371,7 @@ async def fill_lost_timeline(region: Recording) -> tuple[StoredTimeline, list[by
 async def fill_restored_timeline(region: Recording, shared: list[bytes]) -> tuple[StoredTimeline, str]:
     """Kills the node during an outage of the archive. Also returns the key whose rotation then waits."""
     async with KeyClient(region.endpoints(), timeout=TIMEOUT_S) as client:
-        await client.confirm_restore()
+        await client.confirm_restore(revocations_repeated=True)
         await void_a_command(client)
         key, later = await archived_key(client)
         place = region.folder / ARCHIVE
@@ -480,7 +490,7 @@ async def lose_keys_in_rollback(region: Recording) -> dict[str, list[bytes]]:
     region.run(*KEYCLUSTER, "access-key", "recover", "--config", region.config(MAIN), "--save", recovered)
     region.start()
     async with KeyClient(read_endpoints(recovered), timeout=TIMEOUT_S) as client:
-        await client.confirm_restore()
+        await client.confirm_restore(revocations_repeated=True)
     return ciphertexts
 
 
@@ -552,6 +562,43 @@ async def use_keys(region: Recording) -> None:
                 await client.decrypt(ciphertext_blob=blob)
 
 
+def accounts_in_each_state(region: Recording) -> list[str]:
+    """The accounts are created and closed nine days ago. Today one is erased, and the node finishes the past days."""
+    region.set_clock(time.time() - 9 * DAY_S)
+    region.found(Machine("a1", "room-a", f"{NETWORK}.120"))
+    (region.folder / PLAINTEXT).write_bytes(MESSAGE)
+    for name in STATES:
+        region.operate("account", "create", name, "--save", f"{name}.json")
+        own = ("--endpoints", f"{name}.json")
+        region.run(*KEYCLUSTER, "key", "create", "--alias", "alias/data", *own)
+        sealed = region.run(*KEYCLUSTER, "data", "encrypt", "--key", "alias/data", "--in", PLAINTEXT, *own)
+        (region.folder / f"{name}.sealed").write_text(sealed)
+        region.change_endpoints({"ca_file": CA_FILE}, f"{name}.json")
+    (region.folder / GUARDRAIL).write_text(json.dumps(GUARDRAIL_POLICY))
+    region.operate("account", "guardrail", "set", GUARDRAIL)
+    region.operate("account", "suspend", "suspended")
+    region.operate("account", "close", "closing")
+    region.operate("account", "close", "erased", "--days", "7")
+    region.note_head()
+    region.stop()
+
+    region.set_clock(time.time())
+    region.start(program=(FOLDER / "eager_merges.py",))
+    trio.run(region.serve)
+    region.operate("region", "confirm-time")
+    wait_for(lambda: STATES["erased"] in region.operate("account", "describe", "erased"))
+    wait_for(lambda: any((region.folder / TRAIL).glob("Summaries/**/closed*/**/*")))
+    (region.folder / ACCOUNT_LIST).write_text(region.operate("account", "list", "--json"))
+    region.note_head()
+    region.stop()
+    region.run(*KEYCLUSTER, "audit", "summarise", TRAIL)
+    until = time.strftime("%Y-%m-%d", time.gmtime(time.time() - DAY_S))
+    (region.folder / UNTIL).write_text(until)
+    (region.folder / RECORDS).write_text(region.run(*KEYCLUSTER, "audit", "query", TRAIL, "--until", until, "--json"))
+    of_accounts = (f"{name}.{kind}" for name in STATES for kind in ("json", "sealed"))
+    return [TRAIL, HEAD, ACCOUNT_LIST, RECORDS, UNTIL, *of_accounts]
+
+
 def killed_under_load(region: Recording, *, first_host: int, is_dead: bool) -> list[str]:
     """The last node is killed first, so its log lags. If it `is_dead`, it stays a member, but its disk is lost."""
     machines = [Machine(f"{az}1", f"room-{az}", f"{NETWORK}.{host}") for host, az in enumerate("abc", first_host)]
@@ -598,6 +645,7 @@ SCENARIOS: dict[str, Callable[[Recording], list[str]]] = {
     "standby": standby_and_quorum,
     "device": device_key_and_cbc_seal,
     "summaries": summarised_trail,
+    "accounts": accounts_in_each_state,
     "killed-lagging": partial(killed_under_load, first_host=100, is_dead=False),
     "killed-dead": partial(killed_under_load, first_host=110, is_dead=True),
 }

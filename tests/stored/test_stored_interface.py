@@ -12,8 +12,6 @@ from keycluster.node.main import parse_server_command
 from tests.stored.record_interface import parsed
 
 RELEASED = json.loads(Path(__file__).with_name("interface.json").read_text())
-RENAMED_VALUES = {"words"}
-"""The FILE of `backup create` and `backup verify`, which 0.6.0 parses into a list."""
 INSTALLED = {
     # The systemd units of 0.6.0.
     "node --config /etc/keycluster/node.toml": "node run",
@@ -51,7 +49,7 @@ def test_every_command_and_flag_parses_to_the_same_values():
     assert len(RELEASED["commands"]) > 200
     for shortest, defaults, changes in RELEASED["commands"]:
         for line, changed in {shortest: {}, **changes}.items():
-            expected = {name: value for name, value in (defaults | changed).items() if name not in RENAMED_VALUES}
+            expected = defaults | changed
             values = parsed(root, line)
             assert {name: values.get(name) for name in expected} == expected, line
 

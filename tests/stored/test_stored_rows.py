@@ -15,6 +15,8 @@ from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
 from keycluster.cluster.crypto.token import TokenMeta, open_backing_key, open_secret
 from keycluster.cluster.raft.decisions import decode_decision
 from keycluster.cluster.raft.messages import Entry, EntryKind, decode_membership_entry
+from keycluster.cluster.schema.accounts.guardrail import GuardrailRecord
+from keycluster.cluster.schema.accounts.records import AccountNameRecord, SuspensionRecord
 from keycluster.cluster.schema.audit.digests import AuditChainRecord, DigestKeyRecord
 from keycluster.cluster.schema.commands import decode_outcome, decode_payload
 from keycluster.cluster.schema.iam import groups, identities, managed_policies, organisations, services, sessions
@@ -106,13 +108,18 @@ TABLES["0.5.0"] = TABLES["0.4.0"] | {
     Table.CUSTODY_CHANGES: custody.CustodyHistory,
     Table.COMPARISONS: comparisons.ComparisonRecord,
 }
-TABLES["0.6.0"] = TABLES["0.5.0"]
+TABLES["0.7.0"] = TABLES["0.6.0"] = TABLES["0.5.0"]
 OTHER_TABLES: dict[str, dict[Table, type[Record]]] = {
     "setup": {Table.PUBLIC_ADDRESS: PublicAddressRecord},
     "timelines": {Table.ARCHIVE: ArchiveRecord, Table.VOIDS: VoidsRecord},
     "hsm-rotated": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
     "hsm-rotating": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
     "hsm-automatic": {Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord},
+    "accounts": {
+        Table.ACCOUNT_NAMES: AccountNameRecord,
+        Table.SUSPENSIONS: SuspensionRecord,
+        Table.GUARDRAIL: GuardrailRecord,
+    },
     "killed-lagging": {},
     "killed-dead": {},
     "standby": {

@@ -22,6 +22,7 @@ COMMITS = {
     "0.4.0": "7ef812f",
     "0.5.0": "e35751e",
     "0.6.0": "503c32f7",
+    "0.7.0": "949d5887",
 }
 DEFAULT_PYTHON = "3.11"
 """The Python of the releases that have no `.python-version`."""

@@ -43,6 +43,10 @@ From release 0.6.0 on there are also:
     killed-lagging-RELEASE  three nodes that were killed under load, c1 first, and `Acknowledged` of crashes.py
     killed-dead-RELEASE     the same, without the directory of c1, which is still a member
 
+From release 0.7.0 on there is also:
+
+    accounts-RELEASE  named accounts in each state, a guardrail, and a trail with finished days: see accounts.py
+
 Its keys, secrets and seals are test data and protect nothing else. Packing them has a second benefit: an access key in
 a readable file looks like an AWS key that was committed by mistake.
 
