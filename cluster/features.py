@@ -123,16 +123,13 @@ DELIVERY_REPORTS: Final = Feature(5)
 EXCLUSIVE_RECOVERY: Final = Feature(6)
 BOUNDED_CA_REPLACEMENTS: Final = Feature(6)
 
-TERM_HISTORY: Final = Feature(7, fix="the detection of a rollback that happened while a member was away")
-UNAMBIGUOUS_CONTEXTS: Final = Feature(7, fix="the denial of grants whose encryption context is ambiguous")
-REGISTERED_ISSUERS: Final = Feature(7, fix="rejection of a Deny with a mistyped issuer")
+TERM_HISTORY: Final = Feature(7)
+UNAMBIGUOUS_CONTEXTS: Final = Feature(7)
+REGISTERED_ISSUERS: Final = Feature(7)
 RECOVERY_AS_ROLLBACK: Final = Feature(7)
-NODE_LISTS: Final = Feature(7)
 ACCOUNTS: Final = Feature(7)
 AUDIT_SCOPE: Final = Feature(7)
 GRANT_ORIGINS: Final = Feature(7)
-FINISHED_DAYS: Final = Feature(7)
-AUDIT_BATCHES: Final = Feature(7)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

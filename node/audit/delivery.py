@@ -121,15 +121,13 @@ class Delivery:
         every_s: float = EVERY_S,
         others: Callable[[], Mapping[str, int]] = dict,
         cut_others: Callable[[], Awaitable[None]] | None = None,
-        may_batch: Callable[[], bool] = lambda: True,
     ) -> None:
         """`folder` and `disk` are the spool's. `every_s` is the longest time that a segment stays open.
 
         `others` returns `Spool.opened` for each of the node's other running processes, by incarnation, and `cut_others`
-        has them close those segments. `may_batch` says whether the region's version allows batches.
+        has them close those segments.
         """
         self._cut_others = cut_others
-        self._may_batch = may_batch
         self._batches = BatchFiles(folder, disk)
         self._alone: set[Segment] = set()
         """Segments that stay outside batches: their files may have been stored, or their batch couldn't be begun."""
@@ -297,7 +295,7 @@ class Delivery:
         """Groups the oldest closed segment of each incarnation. Says of each group whether it is a batch."""
         oldest = {incarnation: (incarnation, number) for incarnation, number in reversed(closed)}
         batches, others = due_batches(await self._disk.run(self._batches.load), oldest.values())
-        new = [one for one in others if self._may_batch() and one[0] in living and one not in self._alone]
+        new = [one for one in others if one[0] in living and one not in self._alone]
         batches += new_batches(await self._disk.run(lambda: {one: self._disk.size(self._path(one)) for one in new}))
         alone = [one for one in others if one not in new]
         self._alone.update(alone)

@@ -177,15 +177,15 @@ class TrailLookup:
             async for question, report in self._due_reports:
                 nursery.start_soon(self._refresh, question, report)
 
-    async def merge_summaries(self, day: int, until_hour: int, *, may_close: bool = False) -> str | None:
-        """Implements `merge_schedule.Merge`. `may_close` says that all nodes mark their late files.
+    async def merge_summaries(self, day: int, until_hour: int) -> str | None:
+        """Implements `merge_schedule.Merge`.
 
         The process takes a report's turn, and so its share of the memory. It gives way to a waiting report after any
         account, and another one continues from there.
         """
         config, failure = self._config, ""
         # A node's own directory may later be copied into a shared store, where its files wouldn't be the whole day's.
-        closes = may_close and until_hour == DAY_HOURS and config.audit.objects is not None
+        closes = until_hour == DAY_HOURS and config.audit.objects is not None
         task = MergeTask(config.region, self._place(), day, until_hour, self._limits.process_bytes, closes, config.node)
         try:
             while True:

@@ -9,12 +9,10 @@ from typing import Final
 import msgspec
 import trio
 
-from keycluster.cluster import features
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.members import MemberState, load_members
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit.node_lists import NODE_LISTS, ListedNode, decode_node_list
 from keycluster.node.concurrency.actors import next_look
@@ -40,8 +38,6 @@ class NodeListWriter:
 
     async def update(self) -> None:
         """Raises OSError."""
-        if region_version(self._state()) < features.NODE_LISTS.since:  # An older node would seem to be absent.
-            return
         if self._listed is None:
             self._listed = await self._disk.run(lambda: decode_node_list(self._disk.read(self._path) or b""))
         listed = _updated(self._listed, self._state())

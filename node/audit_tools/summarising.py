@@ -53,7 +53,7 @@ class Silent:
 
 
 def close_day(source: Source, region: str, day: date) -> None:
-    """Has nodes mark the day's further files as late. Nodes of 0.6.0 don't, so the region must have version 7."""
+    """Has nodes mark the day's further files as late."""
     _create(source, layout.closure_name(AccountFiles(source, region, REGION_ACCOUNT).day_folder(day)), b"")
 
 

@@ -2,8 +2,6 @@
 
 import json
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import replace
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +9,6 @@ import trio
 
 from keycluster import errors
 from keycluster.cluster.schema.limits import DAY
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.node.identity.access_keys import AccessKeySecret
 from tests.support.node.region_in_process import ACCOUNT, client_of, region_in_process
 from tests.support.virtual_time import current_environment
@@ -109,38 +106,6 @@ async def test_dependents_are_counted_across_pages(tmp_path, monkeypatch):
             if (marker := page.next_marker) is None:
                 break
         assert counts == {("999900001111", "key-policy"): 20, (ACCOUNT, "grant"): 1, (ACCOUNT, "role"): 1}
-
-
-async def test_a_region_that_is_held_in_version_6_registers_its_accounts_when_it_rises(tmp_path):
-    async with region_in_process(tmp_path) as region:
-        region.adjust = lambda config: replace(config, hold_version=6)
-        await region.found("n0")
-        async with client_of(region, "n0") as operator:
-            root = await operator.create_access_key(account=OLD)
-            secret = AccessKeySecret(root.access_key_id, root.secret_access_key)
-            assert (root.is_new_account, (await operator.describe_account(account=OLD)).state) == (None, None)
-            for call in (
-                operator.list_accounts,
-                partial(operator.create_account, name="acme"),
-                partial(operator.suspend_account, account=ACCOUNT),
-                partial(operator.close_account, account=ACCOUNT),
-                partial(operator.set_guardrail, policy=policy({"Effect": "Deny", "Action": "*"})),
-                partial(operator.create_scoped_access_key, account=ACCOUNT, scope="accounts", accounts_max=1),
-            ):
-                with pytest.raises(errors.UnsupportedOperationException):
-                    await call()
-        await region.restart_with_hold("n0", None)
-        await region.until(lambda: region_version(region.node("n0").member.consensus.view) >= 7)
-        async with client_of(region, "n0") as operator, client_of(region, "n0", secret) as customer:
-            await customer.list_keys()
-            assert {one.account: one.state for one in (await operator.list_accounts()).accounts} == {
-                ACCOUNT: "Active",
-                OLD: "Active",
-            }
-            assert (await operator.create_access_key(account=OLD)).is_new_account is False
-            await operator.suspend_account(account=OLD)
-            with pytest.raises(errors.AccessDeniedException, match="suspended"):
-                await customer.list_keys()
 
 
 @pytest.mark.parametrize("fast_days", [0, 100])

@@ -352,19 +352,17 @@ async def processes(nursery: trio.Nursery, disk: CrashDisk, **options: Any) -> l
     return lives
 
 
-@pytest.mark.parametrize(("may_batch", "files"), [(True, 1), (False, 3)])
-async def test_a_delivery_stores_one_file_for_each_account_from_version_7(nursery, autojump_clock, may_batch, files):
+async def test_a_delivery_stores_one_file_for_each_account(nursery, autojump_clock):
     disk, store, summaries = CrashDisk(1), SimObjectStore(1), []
-    options = {"may_batch": lambda: may_batch, "on_stored": lambda _, new: summaries.extend(new)}
-    lives = await processes(nursery, disk, store=store, **options)
+    lives = await processes(nursery, disk, store=store, on_stored=lambda _, new: summaries.extend(new))
     await nursery.start(lives[0].delivery.run)
     for number in (1, 2):
         for life in lives:
             await trio.sleep(EVERY_S / 5)
             await life.write(number, number + 1)
         await trio.sleep(EVERY_S / 2)
-        assert len(store.objects) == number * files * len(ACCOUNTS)
-    assert len(summaries) == (0 if may_batch else len(store.objects))
+        assert len(store.objects) == number * len(ACCOUNTS)
+    assert not summaries
     assert [len(records) for records in delivered(store).values()] == [2] * 3 * len(ACCOUNTS)
     assert not [name for name in disk.list(SPOOL) if not name.endswith(".heads")]
 

@@ -7,7 +7,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict
 
-from keycluster.cluster import features
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
 from keycluster.cluster.schema.accounts.records import (
     MULTI_REGION_PREFIX,
@@ -20,18 +19,16 @@ from keycluster.cluster.schema.accounts.records import (
     load_suspension,
     must_outlive_closure,
 )
-from keycluster.cluster.schema.commands import NOT_YET_TEXT
 from keycluster.cluster.schema.key_stores.records import key_stores_of
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import StateReader, Table, account_of_row, account_row, decode_record
 from keycluster.cluster.schema.region.archive import SNAPSHOT_EVERY_NS, load_archive
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.quotas import AccountRecord, load_account
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.quotas import as_response
 from keycluster.cluster.types import SECOND, AccountId
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import NotFoundException, UnsupportedOperationException
+from keycluster.cluster.wire.errors import NotFoundException
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 
 PAGE_DEFAULT: Final = 100
@@ -47,8 +44,6 @@ async def describe_account(node: OperatorContext, call: OperatorCall) -> msgspec
 
 
 def _page(request: admin.ListAccountsRequest, view: StateReader) -> admin.ListAccountsResponse:
-    if region_version(view) < features.ACCOUNTS.since:  # The list would lack the accounts without keys.
-        raise UnsupportedOperationException(NOT_YET_TEXT)
     limit, marker = request.limit or PAGE_DEFAULT, None
     if request.name is not None:
         account = _find(view, request.name)
@@ -84,7 +79,7 @@ def _description(text: str, view: StateReader) -> admin.DescribeAccountResponse:
     if account is None:
         raise NotFoundException(f"There is no account with the name {text}")
     fields, closure = asdict(_entry(view, account, load_account(view, account))), load_suspension(view, account)
-    if region_version(view) < features.ACCOUNTS.since or not is_account(view, account):
+    if not is_account(view, account):
         fields["state"] = None
     erasure = None if closure is None or closure.closes_at is None else _erasure(view, account, closure)
     return admin.DescribeAccountResponse(**fields, erasure=erasure)

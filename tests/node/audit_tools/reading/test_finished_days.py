@@ -221,7 +221,7 @@ async def test_a_merge_gives_way_to_a_report_and_continues(tmp_path):
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(report)
-        assert await lookup.merge_summaries(DAY, 24, may_close=True) is None
+        assert await lookup.merge_summaries(DAY, 24) is None
         seen.append("merge")
     assert seen == ["report", "merge"]
     assert sorted(path.parts[-7] for path in tmp_path.glob("Summaries/**/*.finished")) == accounts

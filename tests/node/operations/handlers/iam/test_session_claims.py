@@ -10,7 +10,6 @@ from keycluster.cli.access import iam_policies
 from keycluster.cli.main import main
 from keycluster.cluster.schema.iam.inline_policies import PutUserPolicy
 from keycluster.cluster.schema.iam.oidc_providers import CreateProvider
-from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire import access
 from tests.support.policy_region import PolicyRegion, allow, deny, policy
 from tests.support.token_issuer import AUDIENCE, URL
@@ -28,7 +27,7 @@ def warnings(monkeypatch, tmp_path, capsys):
     """Runs `iam policy put` against a region's handlers, and returns its warnings."""
 
     def put(statement, *, failure=None):
-        region = PolicyRegion(OLDEST_SERVED)  # The next version rejects a Deny with an unregistered issuer.
+        region = PolicyRegion(6)  # The next version rejects a Deny with an unregistered issuer.
         region.identities.register_issuer()
         region.change(CreateProvider("https://provided.example", (AUDIENCE,), (), ()))
         user = region.user("ann")  # Checking needs no permission.
