@@ -131,5 +131,7 @@ ACCOUNTS: Final = Feature(7)
 AUDIT_SCOPE: Final = Feature(7)
 GRANT_ORIGINS: Final = Feature(7)
 
+SPOOL_SPACE_REPORTS: Final = Feature(8)
+
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

@@ -137,10 +137,15 @@ groups:
 
       # The audit trail. Raise the age thresholds if `deliver_seconds` is over 1800, or `digest_seconds` over 7200.
       - alert: KeyclusterAuditStops
-        expr: keycluster_audit_spool_failing == 1 or keycluster_audit_spool_bytes / keycluster_audit_spool_max_bytes > 0.5
+        expr: keycluster_audit_spool_failing == 1 or keycluster_audit_spool_remaining_seconds < 4 * 3600
         for: 1m
         labels: {severity: critical}
-        annotations: {check: trail, summary: "{{ $labels.instance }} of {{ $labels.job }} has a failing or over half full audit spool; it stops serving if it can't store audit records"}
+        annotations: {check: trail, summary: "{{ $labels.instance }} of {{ $labels.job }} refuses calls, or will within four hours, because its audit spool fails or fills up"}
+      - alert: KeyclusterAuditSpoolFills
+        expr: keycluster_audit_spool_remaining_seconds > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {check: trail, summary: "{{ $labels.instance }} of {{ $labels.job }} refuses calls in {{ $value | humanizeDuration }}, unless its audit records are delivered"}
       - alert: KeyclusterAuditUndelivered
         expr: keycluster_audit_undelivered_seconds > 1800 or keycluster_audit_delivery_failing == 1
         for: 10m

@@ -165,7 +165,7 @@ class RequestServer:
         )
         consensus.subscribe(self.context)
         consensus.subscribe(self.key_stores)
-        self.room = room = SpoolCapacity()
+        self.room = room = SpoolCapacity(reports=number != FIRST_SERVER)
         self.spool = Spool(
             config.data / AUDIT_FOLDER,
             incarnation=incarnation,

@@ -126,6 +126,7 @@ class Node:
             borrowers=self.pool,
             certificate_warning=certificate.warning,
             seal_warning=None if seals is None else seals.warning,
+            has_spool_space=lambda: not self.request_server.room.refusal(""),
         )
         self._clock = clock
         self.request_server = RequestServer(

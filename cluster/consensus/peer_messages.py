@@ -112,6 +112,8 @@ class RoomLeft(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     since: ClassVar[int] = features.DISK_SPACE_REPORTS.since
 
     free_bytes: Annotated[int, msgspec.Meta(ge=0)]
+    has_spool_space: Annotated[bool, Since(8)] = False
+    """Whether the sender serves, and has space for audit records."""
 
 
 class DomainKeysAsk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=68):

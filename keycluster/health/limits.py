@@ -10,6 +10,7 @@ CLOCK_OFFSET_S_MAX: Final = 5
 DISK_FREE_BYTES_MIN: Final = 2 << 30
 CERTIFICATE_S_MIN: Final = 7 * DAY_S
 AUDIT_DELAY_S_MAX: Final = 1_800
+SPOOL_CRITICAL_S: Final = 4 * HOUR_S
 UNSIGNED_S_MAX: Final = 3 * HOUR_S
 BACKUP_AGE_S_MAX: Final = 36 * HOUR_S
 """An older backup means that a nightly one was missed."""

@@ -70,6 +70,7 @@ from keycluster.node.api.route import DelayedRefusal, OperatorHandler, PendingRe
 from keycluster.node.api.slow_work import SlowWorkPool
 from keycluster.node.api.store_calls import StoreCalls, answer_of, logged_as
 from keycluster.node.audit.call_result import CallDetails, CallResult
+from keycluster.node.audit.control_allowance import ControlAllowance
 from keycluster.node.audit.gate import STATUS
 from keycluster.node.audit.record import GET_RESOURCES
 from keycluster.node.audit.resources import find_resources, names_other_account
@@ -153,6 +154,7 @@ class Dispatch:
         self._issuer_keys = IssuerKeyRefresh(context.node, context.consensus)
         self._slow = SlowWorkPool(helpers, tally.of("slow work"))
         self._room = room or SpoolCapacity()
+        self._allowance = ControlAllowance()
         self.bugs = 0
         """Number of requests that an unexpected exception has failed."""
         self._settles_seconds = settles_seconds
@@ -511,7 +513,7 @@ class Dispatch:
         check_version(body, version)
         waiting.details.command = body
         sender = caller_of(body, caller)
-        if self._room.is_tight:  # With an identity token, the audit record is charged to the role's account.
+        if self._room.is_tight and sender.is_web_identity:  # Only now is it known whose record this will be.
             self._check_room(route, sender)
         command = encode_command(
             body,
@@ -543,13 +545,17 @@ class Dispatch:
         Operators may exceed the spool's limits and use the disk's reserve, so that they can repair it and take a
         backup. If no record can be written at all, they can only ask for the status.
         """
-        plane = route.operation.plane
-        if plane is not Plane.OPERATOR:
-            refusal = self._room.refusal(caller.account, is_change=plane is Plane.WRITE)
-            if refusal:
+        room, operation = self._room, route.operation
+        if operation.plane is Plane.OPERATOR:
+            if room.is_failing and route.name != STATUS:
+                raise ThrottlingException(room.trouble)  # Unlike an internal error, it says that nothing was changed.
+        elif refusal := room.refusal(caller.account):
+            # Safety rule 1. A login with an identity token takes no allowance before the token is verified, or anybody
+            # could use up that of all such logins.
+            is_unverified = not operation.is_signed and not caller.is_web_identity
+            may_pass = not room.trouble and operation.plane is not Plane.DATA
+            if not (may_pass and (is_unverified or self._allowance.take(caller, self._clock.read_at))):
                 raise route.unavailable(refusal)
-        elif self._room.is_failing and route.name != STATUS:
-            raise ThrottlingException(self._room.trouble)  # Unlike an internal error, it says that nothing was changed.
 
     def _check_serving(self, waiting: PendingRequest) -> None:
         if not self._context.consensus.may_serve():

@@ -50,7 +50,8 @@ RETRY_LONGEST_S: Final = 60.0
 PACKING_S_MAX: Final = 120.0
 IDLE_PACKING_S_MAX: Final = 30.0
 BEHIND_BYTES: Final = 64 << 20
-"""Backlog above which packing stops waiting for idle time. It is a quarter of one account's share of the spool."""
+"""Backlog above which packing stops waiting for idle time. It is below an account's share of the smallest spool."""
+COUNTED_BYTES_MAX: Final = 64 << 20
 BEHIND_LOOK_S: Final = 0.5
 STORE_S_MAX: Final = 120.0
 """Timeout for uploading one file, regardless of the store's own timeouts."""
@@ -211,12 +212,21 @@ class Delivery:
         return [name for name in names if parse_segment_name(name) is not None]
 
     async def count_records(self) -> int:
-        """Counts the records in all the node's spools, by reading every segment. Raises OSError."""
+        """Counts the records in all the node's spools. Raises OSError.
 
-        def count(segment: Segment) -> int:
-            return records_in(self._disk.read(self._path(segment)) or b"")
+        Beyond `COUNTED_BYTES_MAX` it is an estimate, because reading an outage's gigabytes would delay the node's stop.
+        """
 
-        return sum([await self._disk.run(partial(count, segment)) for segment in await self._scan_spool()])
+        def count(segment: Segment) -> tuple[int, int]:
+            content = self._disk.read(self._path(segment)) or b""
+            return records_in(content), len(content)
+
+        records, read, segments = 0, 0, await self._scan_spool()
+        while segments and read < COUNTED_BYTES_MAX:
+            found, size = await self._disk.run(partial(count, segments.pop()))
+            records, read = records + found, read + size
+        unread = sum(self._spool.room.taken_by(segment_name(*segment)) for segment in segments)
+        return records + max(len(segments), records * unread // max(read, 1))
 
     async def _until_due(self) -> None:
         """Waits until a segment is closed because it is full, or until it is time to close all."""
@@ -289,6 +299,9 @@ class Delivery:
             async with trio.open_nursery() as nursery:
                 for left in [iter(planned)] * self._at_once:
                     nursery.start_soon(deliver_some, left)
+            if closed and not of_store and not of_segments:  # Catching up after an outage can take an hour.
+                self._report(None)
+                await self._scan_spool()
         return next(iter(of_store + of_segments), None)
 
     async def _plan(self, closed: Sequence[Segment], *, living: Collection[str]) -> list[tuple[Batch, bool]]:

@@ -151,7 +151,7 @@ class Gate:
         return self._is_out_of_space(caller) and (answer.details is None or not answer.details.resources)
 
     def _is_out_of_space(self, caller: Caller) -> bool:
-        return self._room.is_tight and bool(self._room.refusal(caller.account, is_change=False))
+        return self._room.is_tight and bool(self._room.refusal(caller.account))
 
     def _report(self, events: list[bytes], refusal: str) -> None:
         for event in () if refusal else events:

@@ -19,11 +19,9 @@ import trio
 
 from keycluster.cluster.environment import Disk
 from keycluster.node.audit.frames import encode_frame, parse_segment_name, segment_name
-from keycluster.node.audit.spool_capacity import DISK_FULL_TEXT, SpoolCapacity
+from keycluster.node.audit.spool_capacity import DISK_FULL_TEXT, OTHERS, SpoolCapacity
 
 SEGMENT_BYTES_MAX: Final = 16 << 20
-EARLIER: Final = "earlier lives"
-"""The pseudo-account that is charged for records from earlier runs."""
 KEPT_S_MAX: Final = 2.0
 """Maximum time that a response waits for its record. A disk that takes longer is considered hung."""
 AGAIN_S: Final = 1.0
@@ -36,6 +34,8 @@ Responses arrive from several connections, one per iteration, and a write costs 
 """
 AHEAD_BYTES_MAX: Final = 64 << 10
 """Maximum zeros preallocated after the records. A sync takes half the time if the file doesn't grow."""
+LARGE_SEGMENT_BYTES: Final = 16 * AHEAD_BYTES_MAX
+"""Such a segment's zeros count as records, so that a start after a long outage doesn't read thousands of files."""
 FREE_LOOK_S: Final = 1.0
 FREE_BYTES_MIN: Final = 64 << 20
 """Free disk space that is reserved for Raft."""
@@ -194,11 +194,13 @@ class Spool:
         self._disk.make_folder(self._folder)
         for name in self._disk.list(self._folder):
             if parse_segment_name(name) is not None:
-                self.room.take(name, EARLIER, self._written_to(self._folder / name))
+                self.room.take(name, OTHERS, self._written_to(self._folder / name))
 
     def _written_to(self, segment: Path) -> int:
         """Returns a segment's size without its trailing zeros."""
         size = self._disk.size(segment)
+        if size > LARGE_SEGMENT_BYTES:
+            return size
         tail = max(0, size - AHEAD_BYTES_MAX)
         try:
             return tail + len(self._disk.read_at(segment, tail, size - tail).rstrip(b"\0"))

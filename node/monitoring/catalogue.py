@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
+from keycluster.node.audit.spool_capacity import UNLIMITED
 from keycluster.node.monitoring.metric import Kind, Labels, Metric, Times
 
 if TYPE_CHECKING:  # `make api` imports this table, so it must not depend on generated code.
@@ -272,8 +273,13 @@ METRICS: Final = (
     ),
     _one(
         "audit_spool_max_bytes",
-        "Spool size at which the node rejects all requests except writes",
-        lambda seen: seen.server.room.data_max,
+        "Spool size at which no account can use its keys at this node",
+        lambda seen: None if seen.server.room.limit == UNLIMITED else seen.server.room.data_max,
+    ),
+    _one(
+        "audit_spool_remaining_seconds",
+        "Time until a full spool refuses the first account's calls, or 0 if it does. Absent unless records pile up",
+        lambda seen: seen.duties.spool_limit.seconds_left(),
     ),
     _one(
         "audit_spool_failing",

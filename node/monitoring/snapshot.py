@@ -92,7 +92,10 @@ class MetricsSnapshot:
             return self._why_not_serving()
         if consensus.leader != node and consensus.leader not in self.member.peers.connected():
             return NO_LEADER
-        return NO_RECORDS if self.server.room.refusal("", is_change=False) else ""
+        # Safety rule 1: a store's outage fills all spools alike. If all nodes then left the load balancer, nobody could
+        # revoke anything.
+        room = self.server.room
+        return NO_RECORDS if room.trouble or (room.is_full and self.member.another_has_spool_space()) else ""
 
     def _why_not_serving(self) -> str:
         if self.member.replica.clock_verdict is ClockVerdict.REFUSES:

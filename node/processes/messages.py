@@ -5,12 +5,15 @@ Both run the same release, and the messages are never stored and never leave the
     server: Hello    member: Begin    server: Ready    member: Follow    server: Followed    …
 """
 
+from typing import Final
+
 from msgspec import Struct
 
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import LogIndex, RunningTime
 from keycluster.node.api.response_counts import CountsReport
+from keycluster.node.audit.spool_capacity import UNLIMITED
 from keycluster.node.request_server import ServerConfig
 from keycluster.node.seals.sealing import NodeSecrets
 
@@ -57,6 +60,10 @@ class RoomTaken(Message, frozen=True):
     """Tells a server how much disk space the whole node's undelivered audit records take (`SpoolCapacity.sums`)."""
 
     sums: dict[str, int]
+    limit: int = UNLIMITED
+
+
+NO_ROOM_TAKEN: Final = RoomTaken({})
 
 
 class UseCertificate(Message, frozen=True):

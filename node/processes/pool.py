@@ -16,7 +16,7 @@ from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex
 from keycluster.cluster.wire.admin import RequestServerStatus
 from keycluster.node.concurrency.actors import next_look
 from keycluster.node.consensus.state_applier import Touched
-from keycluster.node.processes.messages import CutSpool, DrainConnections, Finish, ReportUses
+from keycluster.node.processes.messages import NO_ROOM_TAKEN, CutSpool, DrainConnections, Finish, ReportUses, RoomTaken
 from keycluster.node.processes.rpc_server import RpcTargets
 from keycluster.node.processes.shared_memory import (
     ASKED_AT,
@@ -94,8 +94,9 @@ class ServerPool:
         while True:
             await trio.sleep_until(next_look(LOOK_EVERY_S))
             sums = host.server.room.sums()
+            taken = RoomTaken(sums, host.server.room.limit) if sums else NO_ROOM_TAKEN
             for server in self.servers:
-                server.look(sums)
+                server.look(taken)
 
     def _want_renewal(self) -> None:
         self._renewal_wanted.set()

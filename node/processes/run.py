@@ -126,7 +126,7 @@ class _Process:
                     case Answered():
                         self._asking.take(message)
                     case RoomTaken():
-                        self.server.room.be_told(message.sums)
+                        self.server.room.be_told(message.sums, message.limit)
                     case UseCertificate():
                         self._aws_identity = message.identity
                     case DrainConnections():

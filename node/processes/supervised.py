@@ -24,6 +24,7 @@ from keycluster.node.concurrency.actors import HEALTHY_AFTER_S
 from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.processes.link import Link
 from keycluster.node.processes.messages import (
+    NO_ROOM_TAKEN,
     Asked,
     Begin,
     Condition,
@@ -111,7 +112,7 @@ class ServerProcess:
     """The node's secrets as of the last commit that the server confirmed in time."""
     aws_identity: TlsIdentity | None = None
     """The operator's certificate that was last sent to the server."""
-    room_sums: dict[str, int] = field(default_factory=dict)
+    room_taken: RoomTaken = NO_ROOM_TAKEN
     owes_answer: bool = False
     answered: trio.Event | None = None
     """Signals the response to a `Follow`. None unless the member is waiting for one."""
@@ -289,7 +290,7 @@ class SupervisedServer:
 
     # Health checks.
 
-    def look(self, room_sums: dict[str, int]) -> None:
+    def look(self, room_taken: RoomTaken) -> None:
         """Kills the process if it hangs, and otherwise sends it changes of the node's spool usage and certificate.
 
         A hung process leaves its callers waiting, and its view prevents the WAL from being reset.
@@ -303,9 +304,9 @@ class SupervisedServer:
         if life.silent_looks >= (LOOKS_TO_START if is_starting else LOOKS_SILENT_MAX):
             self._kill(life)
         elif not is_starting:
-            if room_sums != life.room_sums:
-                life.room_sums = room_sums
-                life.link.send(RoomTaken(room_sums))
+            if room_taken != life.room_taken:
+                life.room_taken = room_taken
+                life.link.send(room_taken)
             if (identity := self._shared.aws_identity()) != life.aws_identity:
                 life.aws_identity = identity
                 life.link.send(UseCertificate(identity))

@@ -30,8 +30,10 @@ from keycluster.cluster.raft.log import read_all
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.state_machine.voiding import apply_as_decided
 from keycluster.cluster.store.errors import StoreDamaged
+from keycluster.cluster.store.log import FILE_NAME as LOG_FILE
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.recovery import apply_decided, join_up
+from keycluster.cluster.store.state import FILE_NAME as STATE_FILE
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.store.verification import SumElsewhere
 from keycluster.cluster.types import LogIndex
@@ -161,6 +163,11 @@ def finish_recovery(state_log: LogStore, state: StateStore) -> None:
     end = state_log.decided_index
     decisions = DecisionIndex(read_all(state_log, LogIndex(state.view.applied_index + 1), LogIndex(end + 1)))
     apply_decided(state_log, state, partial(apply_as_decided, apply_entry, decisions.committed(end)))
+
+
+def store_bytes(data: Path, disk: Disk) -> int:
+    """Returns the size of the log and the state. Blocking."""
+    return disk.size(data / LOG_FOLDER / LOG_FILE) + disk.size(data / STATE_FOLDER / STATE_FILE)
 
 
 def lock_data(data: Path, disk: Disk) -> Callable[[], None]:

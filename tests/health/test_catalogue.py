@@ -78,6 +78,7 @@ def test_each_alert_of_a_region_belongs_to_one_check():
         ("ClockOff", f"> {limits.CLOCK_OFFSET_S_MAX}"),
         ("DiskFull", f"< {limits.DISK_FREE_BYTES_MIN >> 30} * 1024^3"),
         ("CertificateExpires", f"< {limits.CERTIFICATE_S_MIN // DAY_S} * 86400"),
+        ("AuditStops", f"< {limits.SPOOL_CRITICAL_S // limits.HOUR_S} * 3600"),
         ("AuditUndelivered", f"> {limits.AUDIT_DELAY_S_MAX}"),
         ("AuditUnsigned", f"> {limits.UNSIGNED_S_MAX // 3600} * 3600"),
         ("BackupOld", f"> {limits.BACKUP_AGE_S_MAX // 3600} * 3600"),

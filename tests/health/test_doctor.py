@@ -17,7 +17,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 import trio
 
-from keycluster.client.errors import DeadlineExceeded
+from keycluster.client.errors import DeadlineExceeded, KeyClientError
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.versions import OLDEST_SERVED
@@ -293,6 +293,27 @@ async def test_trail(tmp_path, s3):
         assert "NoSuchBucket" in finding["problem"]
         await trio.to_thread.run_sync(partial(s3.create_bucket, Bucket="later"))
         await patient.passes("trail")
+
+
+async def test_a_filling_spool_is_forecast_and_a_full_one_is_critical(tmp_path):
+    (tmp_path / "store").touch()
+    audit = AuditConfig(tmp_path / "store", spool_bytes=1_000_000, deliver_seconds=1)
+    async with (
+        patient_region(tmp_path, adjust=lambda config: replace(config, audit=audit)) as patient,
+        client_of(patient.region, "n0") as client,
+    ):
+        key = (await client.create_key()).key_metadata.key_id
+        encrypt = partial(client.encrypt, key_id=key, plaintext=b"x", encryption_context={"pad": "x" * 8_000})
+        await patient.finds("trail", "make n0 refuse calls in about")
+        await patient.run("status")
+        assert "make n0 refuse calls in about" in patient.errors
+        with suppress(KmsError, KeyClientError):
+            for _ in range(200):
+                await encrypt(timeout=2)
+        finding = await patient.finds("trail", f"account {ACCOUNT} has filled its share")
+        assert finding["severity"] == "critical"
+        await patient.run("status", status=1)
+        assert f"account {ACCOUNT} has filled its share" in patient.output.splitlines()[0]
 
 
 async def test_address(tmp_path):

@@ -21,11 +21,11 @@ from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.node.membership import joining, version_raiser
 from keycluster.node.membership.joining import JoinFailed
-from keycluster.node.monitoring.snapshot import NO_LEASE, OLD_STATE, MetricsSnapshot
+from keycluster.node.monitoring.snapshot import NO_LEASE, OLD_STATE
 from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
 from keycluster.node.storage.data_directory import open_stores
-from tests.support.node.region_in_process import RegionInProcess, region_in_process
+from tests.support.node.region_in_process import RegionInProcess, region_in_process, why_not_ready
 from tests.support.virtual_time import current_environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
@@ -49,14 +49,6 @@ def noted(region: RegionInProcess, name: str) -> int:
 
 def warnings(region: RegionInProcess, name: str) -> str:
     return " ".join(region.node(name).member.consensus.status().warnings)
-
-
-def why_not_ready(region: RegionInProcess, name: str) -> str:
-    """Returns the reason that `/ready` gives."""
-    node = region.node(name)
-    parts = {"member": node.member, "server": node.request_server, "duties": node.duties}
-    clock = region.running[name].environment.clock
-    return MetricsSnapshot(node.config, release="", commit=None, clock=clock, restarts=lambda: 0, **parts).not_ready()
 
 
 async def test_version_rises_once_every_member_knows_it(tmp_path: Path) -> None:

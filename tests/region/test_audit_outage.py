@@ -12,7 +12,6 @@ import pytest
 import trio
 
 from keycluster import KeyClient, errors
-from keycluster.node.audit.spool_capacity import SPOOL_BYTES_MAX
 from keycluster.node.audit_tools.reading.events import decode_events
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.sources import DirectorySource
@@ -111,7 +110,7 @@ async def test_answers_go_on_while_the_store_is_out(machines: Machines) -> None:
                 node = await status()
                 spooled.append(node["audit_bytes"])
                 warnings = node["warnings"]
-                assert spooled[-1] < min(SPOOL_BYTES_MAX, CALL_BYTES_MAX * load.answered)
+                assert spooled[-1] < CALL_BYTES_MAX * load.answered
             during = load.answered - before
             objects.unlink()
             away.rename(objects)

@@ -229,6 +229,8 @@ class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     """The size of the audit records on the node's disk that aren't delivered yet."""
     audit_oldest: UnixSeconds | None = None
     """The time of the oldest undelivered audit record. Absent if there are none."""
+    audit_seconds_left: float | None = None
+    """The time until undelivered audit records make the node refuse calls. Absent unless they are piling up."""
     audit_signed: UnixSeconds | None = None
     """The end time of the newest digest of any account's audit trail. Absent until there is one."""
     request_servers: tuple[RequestServerStatus, ...] = ()

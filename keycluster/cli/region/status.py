@@ -44,6 +44,11 @@ class RegionView(RegionReports):
         return self.serves and self.newest is not None and self.newest.leader is not None
 
     @property
+    def refusing(self) -> dict[str, str]:
+        """Says for each node with a full spool whose calls it refuses."""
+        return self._warnings_about("spool-full")
+
+    @property
     def links(self) -> Sequence[RegionLink]:
         """The links to other regions. Only the leader knows whether they are connected."""
         return () if self.newest is None else self.newest.links
@@ -57,6 +62,7 @@ class RegionView(RegionReports):
             return f"{name}: {self._why_no_status()}"
         if self.writes:
             parts = [f"{name} serves", f"{newest.leader} leads", *[*self._warnings_about("room").values()][:1]]
+            parts += map(": ".join, self.refusing.items())
             if newest.condition is not None and newest.condition.awaits_confirmation:
                 confirm = "keycluster region confirm-restore --trail PLACE --replay"
                 parts.append(f"it is not ready for applications until `{confirm}`")
@@ -151,6 +157,7 @@ class RegionView(RegionReports):
             "pending_release": node.pending_release,
             "applied_index": status.applied_index if status is not None else None,
             "lease": status is not None and status.serving,
+            "audit_seconds_left": status.audit_seconds_left if status is not None else None,
             "warnings": list(status.warnings) if status is not None else [],
             "version": member.version if member is not None else None,
             "member": member is not None if self.newest is not None else None,
@@ -193,7 +200,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
         for view in views:
             for warning in view.warnings():
                 print(f"warning: {printable(warning)}", file=sys.stderr)
-    failed = [view.verdict() for view in views if not view.writes]
+    failed = [view.verdict() for view in views if not view.writes or view.refusing]
     if failed and output.json:
         raise CommandFailed("; ".join(failed))
     return 1 if failed else 0

@@ -86,7 +86,7 @@ async def test_it_omits_managed_keys_and_the_rotations_that_a_replica_has_no_rec
 async def test_an_account_with_a_full_share_of_the_spool_holds_up_no_other():
     leader = Leader()
     leader.create_key(caller=leader.machine.other)
-    leader.room.take("segment", ACCOUNT, 300)
+    leader.room.take("segment", ACCOUNT, 800)
     await leader.recorder.look()
     assert [record.account for record in leader.spool.records] == [OTHER_ACCOUNT]
 

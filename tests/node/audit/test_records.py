@@ -290,9 +290,10 @@ def test_stranger_cannot_flood_the_trail_of_an_owner(node, monkeypatch) -> None:
     assert OWNER in node.call(node.admin(GUEST), "Encrypt", **request).records
 
 
-def test_account_beyond_its_share_adds_only_counts(node, monkeypatch) -> None:
+def test_account_beyond_its_share_and_allowance_adds_only_counts(node, monkeypatch) -> None:
     caller, other, room = node.nobody(GUEST), node.nobody(OWNER), SpoolCapacity(4_000)
-    room.take("segment", GUEST, 1_001)
+    room.take("segment", GUEST, 3_001)
+    monkeypatch.setattr(node.server.dispatch._allowance, "take", lambda *_: False)
     monkeypatch.setattr(node.server.dispatch, "_room", room)
     node.begin_trail(room)
     for operation in ("ListKeys", "CreateKey", "GenerateRandom", "NodeStatus", "MadeUp"):

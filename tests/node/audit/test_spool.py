@@ -151,7 +151,7 @@ async def test_no_answer_leaves_while_the_disk_refuses(nursery: trio.Nursery, au
         put(spool, number)
         with trio.fail_after(KEPT_S_MAX * 2), pytest.raises(RecordNotDurable):
             await spool.kept()
-    assert spool.room.refusal("111122223333", is_change=True)
+    assert spool.room.refusal("111122223333")
     disk.bytes_max = None
     await trio.sleep(AGAIN_S * 2)
     assert not spool.room.is_tight

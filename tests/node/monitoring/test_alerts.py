@@ -29,6 +29,8 @@ CASES = [
     ({"link_connected": 1, "link_lag_seconds": 20}, None),
     ({'void_commands{command="CreateGroup",revokes="false"}': 1}, "KeyclusterCommandVoid"),
     ({'void_commands{command="DisableKey",revokes="true"}': 1}, "KeyclusterRevocationVoid"),
+    ({"audit_spool_remaining_seconds": 48 * HOUR_S}, "KeyclusterAuditSpoolFills"),
+    ({"audit_spool_remaining_seconds": 0}, "KeyclusterAuditStops"),
     ({"link_connected": 0}, "KeyclusterLinkDown"),
     ({"link_connected": 1, "link_lag_seconds": 400}, "KeyclusterLinkLagging"),
     ({"multi_region_problem_keys": 1}, "KeyclusterMultiRegionKeyProblem"),

@@ -101,9 +101,9 @@ def use_variables(monkeypatch: pytest.MonkeyPatch, variables: dict[str, str]) ->
 
 
 @contextmanager
-def minio_server(folder: Path, *buckets: str) -> Iterator[Minio]:
+def minio_server(folder: Path, *buckets: str, address: str = "") -> Iterator[Minio]:
     """Runs a server with these buckets. Its data and its log are in `folder`."""
-    address = free_address()
+    address = address or free_address()
     variables = {"MINIO_ROOT_USER": USER, "MINIO_ROOT_PASSWORD": PASSWORD, "HOME": str(folder)}
     variables |= {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off", "MINIO_PROMETHEUS_AUTH_TYPE": "public"}
     words = ("server", "--quiet", "--address", address, folder / "minio")

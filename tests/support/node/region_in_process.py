@@ -46,6 +46,7 @@ from keycluster.node.membership.joining import join_region
 from keycluster.node.membership.release import THIS_RELEASE, Release
 from keycluster.node.membership.restoring import RestoredRegion, restore_region
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
+from keycluster.node.monitoring.snapshot import MetricsSnapshot
 from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.handlers.keys.lifecycle import create_key
 from keycluster.node.run import Node
@@ -441,6 +442,14 @@ async def client_of(
     """Yields a client that is connected to one node."""
     async with new_client(await endpoints_of(region, name, access_key)) as client:
         yield client
+
+
+def why_not_ready(region: RegionInProcess, name: str) -> str:
+    """Returns the reason that `/ready` gives."""
+    node = region.node(name)
+    parts = {"member": node.member, "server": node.request_server, "duties": node.duties}
+    clock = region.running[name].environment.clock
+    return MetricsSnapshot(node.config, release="", commit=None, clock=clock, restarts=lambda: 0, **parts).not_ready()
 
 
 learn_struct_types()  # As a node's process does, because these nodes decode in threads too.
