@@ -9,8 +9,11 @@ The evidence comes from the archive, which has only committed Raft log entries.
    entries, the region has lost writes. The node records that with the command `NoteRollback`.
 4. If another node leads, the node waits to receive those entries or `NoteRollback`, for at most `FOLLOWER_S_MAX`.
 
-The check runs only at startup. Otherwise a test copy of the region that writes to the same bucket could stop the
-running region.
+If the store is late, the node serves unchecked (safety rule 1), and its log grows past the lost entries. The archiver
+then finds segments that the region didn't write, and `find_late_rollback` examines them (safety rule 6).
+
+Only segments from before the node's start count. Otherwise a test copy of the region that writes to the same bucket
+could stop the running region.
 """
 
 from contextlib import suppress
@@ -28,7 +31,7 @@ from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.restore import NoteRollback
 from keycluster.cluster.store.log import LogStore
-from keycluster.cluster.types import LogIndex
+from keycluster.cluster.types import LogIndex, WallTime
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.archive.destination import Destination
 from keycluster.node.archive.reading import checked_head, read_segment
@@ -36,11 +39,13 @@ from keycluster.node.archive.segment import is_written_by_region
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.backup.producer import current_recovery_key
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.identity.recovery_key import RecoveryKey
 
 LOOK_S_MAX: Final = 3.0
 """The longest time that a starting node waits for the object store, to check whether its disk was rolled back."""
 FOLLOWER_S_MAX: Final = 3.0
 POLL_S: Final = 0.02
+LATE_SEGMENTS_READ: Final = 8
 ROLLED_BACK: Final = (
     "The region isn't ready for applications: it was rolled back, and lacks writes that its archive has. To keep them, "
     "restore the archive, or run `keycluster region recover` on a member that wasn't rolled back. `keycluster region "
@@ -48,6 +53,31 @@ ROLLED_BACK: Final = (
 )
 
 log = structlog.get_logger(__name__)
+
+
+async def find_late_rollback(
+    destination: Destination, archive: ArchiveRecord, *, key: RecoveryKey, started: WallTime
+) -> NoteRollback | None:
+    """Looks for writes that the region archived before `started`, and now lacks. Raises `ObjectStoreFailed`.
+
+    No segment is added while the archive diverges. So the chain still ends where it did on the old disks, however often
+    the nodes have restarted since.
+    """
+    timeline, chain = destination.timeline(archive), archive.chain
+    if chain is None:
+        return None
+    later = await timeline.segments(beyond=chain.end, count=LATE_SEGMENTS_READ)
+    for segment in later[:LATE_SEGMENTS_READ]:
+        with suppress(BackupRefused):
+            head = checked_head(await read_segment(timeline, segment), segment, destination.origin(archive))
+            if (
+                is_written_by_region(head, key)
+                and 0 < head.time < started
+                and head.time != destination.own_stamp(segment)
+                and await destination.is_foreign(timeline, segment, chain)
+            ):
+                return NoteRollback(archive.timeline, chain.end, archive.time, later[-1].last)
+    return None
 
 
 class RollbackGuard:
@@ -75,7 +105,7 @@ class RollbackGuard:
             with trio.fail_after(LOOK_S_MAX):
                 archived = await self._proven_end(archive)
         except (ObjectStoreFailed, KmsError, trio.TooSlowError) as error:
-            log.warning("not checked: whether the archive is ahead of this node", reason=str(error) or "timed out")
+            log.warning("not checked yet: whether the archive is ahead of this node", reason=str(error) or "timed out")
             return
         if archived is not None:
             self._suspected = NoteRollback(archive.timeline, self._stored.last_index, applied_time(view), archived)

@@ -86,6 +86,7 @@ class Survivor:
     void: tuple[str, ...] = ()  # The names of the commands in the log that this release fails at.
     is_rolled_back: bool = False
     ahead: tuple[NodeId, ...] = ()  # The members that have reported applied commands which this node lacks.
+    was_away: bool = False  # Whether nothing shows that it served until the quorum was lost.
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +100,12 @@ class _FinalState:
 
 
 def look_at_survivor(
-    node: NodeId, stores: Stores, *, is_rolled_back: bool = False, reports: Mapping[NodeId, HistoryReport] | None = None
+    node: NodeId,
+    stores: Stores,
+    *,
+    is_rolled_back: bool = False,
+    reports: Mapping[NodeId, HistoryReport] | None = None,
+    was_away: bool = False,
 ) -> Survivor:
     """Inspects a stopped node. `reports` are those that it has stored (`peer_histories.py`).
 
@@ -126,6 +132,7 @@ def look_at_survivor(
         void=tuple(name_of(entry) for entry, is_void in _missing_decisions(stores, []) if is_void),
         is_rolled_back=is_rolled_back,
         ahead=tuple(sorted(missed)),
+        was_away=was_away,
         complete_until=min((_time_of_fork(stores, report) for report in missed.values()), default=applied_time(view)),
     )
 

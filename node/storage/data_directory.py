@@ -9,6 +9,7 @@
     unfinished    a marker; exists only while `init` or `join` is creating the node
     dropped       a marker; `region recover` on another node has dropped this one, which must not start again
     rolled-back   a marker; a peer has shown that this disk lost writes, so the node must not start unless recovered
+    quorum-lost   a marker; the node served until its region lost the quorum (membership/quorum_witness.py)
     join.sealed   the keys of a joining node; exists only until the join completes
 
 The `unfinished` marker is written before any part of the node, and removed once the node is complete. Nothing depends
@@ -45,6 +46,7 @@ MARK_NAME = "unfinished"
 DROPPED_NAME = "dropped"
 ROLLED_BACK_NAME = "rolled-back"
 PEER_HISTORIES_NAME = "peer-histories"
+QUORUM_LOST_NAME = "quorum-lost"
 LOCK_NAME = "lock"
 LOG_FOLDER = "log"
 STATE_FOLDER = "state"
@@ -80,7 +82,7 @@ def new_data_folder(data: Path, disk: Disk, *, keep_pending: bool) -> Iterator[N
         disk.replace(data / MARK_NAME, MARK)
         for path in remains:
             disk.remove(path)
-        for marker in (DROPPED_NAME, ROLLED_BACK_NAME, PEER_HISTORIES_NAME):
+        for marker in (DROPPED_NAME, ROLLED_BACK_NAME, PEER_HISTORIES_NAME, QUORUM_LOST_NAME):
             if marker in disk.list(data):
                 disk.remove(data / marker)
         if not keep_pending:

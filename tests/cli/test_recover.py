@@ -1,9 +1,11 @@
 """`region recover` admits applications at once only if nothing shows that the survivor may lack a write."""
 
 import shutil
+import time
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -14,8 +16,10 @@ from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.schema.region.records import load_region
+from keycluster.cluster.types import SECOND
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.consensus.peer_histories import read_reports
+from keycluster.node.membership.quorum_witness import saw_quorum_go
 from keycluster.node.system.environment import RealDisk, real_environment
 from tests.support.node.linked_regions import EAST, RECOVERY_KEY, operator_of, running_region
 from tests.support.waiting import until
@@ -40,8 +44,9 @@ async def lost_voter(folder, *, is_stale):
             await client.disable_key(key_id=key_id)
         index = view.applied_index
         await region.until(lambda: load_archive(view).chain.end >= index)
-        for name in list(region.running):
-            await region.kill(name)
+        await region.kill("n0")
+        if not is_stale:
+            await region.stop("n1")
         yield region
 
 
@@ -80,6 +85,40 @@ async def test_a_survivor_that_seems_current_serves_at_once_unless_the_operator_
     async with lost_voter(tmp_path, is_stale=False) as region:
         await recover(region, accepts_loss=accepts_loss)
         assert await keeps_applications_out(region) == accepts_loss
+
+
+@pytest.mark.parametrize("leave", ["stop", "kill"])
+async def test_a_node_that_left_before_the_quorum_is_not_trusted_even_after_a_start(tmp_path, leave):
+    async with running_region(tmp_path / "region", EAST, nodes=3) as region:
+        await getattr(region, leave)("n1")
+        await region.create_key("n0")
+        for name in ("n0", "n2"):
+            await region.kill(name)
+        await region.start("n1")
+        await region.stop("n1")
+        with pytest.raises(CommandFailed, match="wasn't serving when the quorum was lost"):
+            await recover(region, accepts_loss=False)
+        await recover(region, accepts_loss=True)
+        assert await keeps_applications_out(region)
+
+
+async def test_a_witness_is_trusted_after_a_restart_but_not_once_the_quorum_may_have_returned(tmp_path):
+    async with running_region(tmp_path / "region", EAST, nodes=3) as region:
+
+        def is_trusted(later_s=0):
+            clock = SimpleNamespace(wall=lambda: time.time_ns() + later_s * SECOND)
+            return saw_quorum_go(region.data("n1"), RealDisk(), clock)
+
+        await region.node("n1").member.quorum_witness.look()
+        for name in ("n0", "n2"):
+            await region.kill(name)
+        await until(is_trusted)
+        await region.kill("n1")
+        await region.start("n1")
+        await region.node("n1").member.quorum_witness.look()
+        assert (is_trusted(), is_trusted(later_s=7_200)) == (True, False)
+        await region.start("n0")
+        await until(lambda: not is_trusted())
 
 
 @pytest.mark.parametrize("name", ["n0", "n1", "standby"])

@@ -1,4 +1,4 @@
-"""Without a terminal, `node remove` abandons undelivered audit records only if their node is down."""
+"""Without a terminal, `node remove` abandons undelivered audit records only with --yes (safety rule 6)."""
 
 import pytest
 import trio
@@ -63,7 +63,7 @@ async def test_a_node_that_one_peer_cant_reach_is_not_down(tmp_path, monkeypatch
         assert "no response to DeliverAuditRecords" in patient.errors
 
 
-async def test_a_node_that_dies_while_it_is_asked_is_removed(tmp_path, monkeypatch):
+async def test_a_node_that_dies_while_it_is_asked_stays(tmp_path, monkeypatch):
     async with patient_region(tmp_path, azs="abca") as patient:
         region, token = patient.region, trio.lowlevel.current_trio_token()
 
@@ -72,8 +72,9 @@ async def test_a_node_that_dies_while_it_is_asked_is_removed(tmp_path, monkeypat
             await region.until(lambda: not is_connected(region, "n3"))
 
         time_out_delivery(monkeypatch, before=lambda: trio.from_thread.run(kill, trio_token=token))
-        await patient.run("node remove n3")
+        await patient.run("node remove n3", status=1)
         assert "n3 is down" in patient.errors
+        await patient.run("node remove n3 --yes")
 
 
 async def test_a_node_that_the_endpoints_file_lacks_is_asked_to_deliver(tmp_path):

@@ -147,8 +147,9 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
         machines.until_ready_says(name)
     assert "before the power cut" in machines.run("data", "decrypt", given=ciphertext.encode())
 
-    for name in "abc":
+    for name in "ac":
         machines.kill(name)
+    machines.stop("b")
     machines.run("region", "recover", *machines.config("b"), "--yes")
     machines.start("b")
     machines.until_ready_says("b")

@@ -193,7 +193,7 @@ async def test_recovering_a_region_survives_power_cuts(memory: Path, tmp_path: P
         move_others_away(stores, node)
         before = look_at_survivor(node, stores)
     recording = Recording(disk.data, record=tmp_path / "record")
-    await run(recording, "region", "recover", "--config", region.config(name), "--yes")
+    await run(recording, "region", "recover", "--config", region.config(name), "--yes", "--lose-later-writes")
     recording.promise("recovered")
     seen = set()
 

@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.node.membership.forgotten import CALL_EVERY_S
+from keycluster.node.storage.data_directory import QUORUM_LOST_NAME
 from tests.support.full import FULL
 from tests.support.region.machines import WAIT_S_MAX, Machines
 
@@ -116,6 +118,8 @@ async def test_two_survivors_that_were_told_to_go_on_say_so(machines: Machines) 
     lose(machines, "c1")
     for name in ("a1", "b1"):
         machines.stop(name)
+    # b1 has seen a1 go. In a partition, each would have seen the other go.
+    shutil.copy(machines.folder / "b1/data" / QUORUM_LOST_NAME, machines.folder / "a1/data")
     for name in ("a1", "b1"):
         machines.run("region", "recover", *machines.config(name), "--yes")
     for name in ("a1", "b1"):

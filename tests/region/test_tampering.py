@@ -193,7 +193,7 @@ async def test_rows_changed_swapped_or_put_back(tmp_path: Path) -> None:
             assert await victim.start() == SERVES
 
             victim.restore()
-            assert (await trio.to_thread.run_sync(region.operate, "node", "remove", VICTIM)).returncode == 0
+            assert (await trio.to_thread.run_sync(region.operate, "node", "remove", VICTIM, "--yes")).returncode == 0
             assert "was removed" in await victim.start()
             await trio.to_thread.run_sync(region.join_node, "n4", "us-east-1c")
             await until_serves(region, "n4", role="voter")

@@ -81,7 +81,7 @@ def verified(machines: Machines, *places: str) -> dict[str, Any]:
 
 
 def test_remove_asks_before_it_loses_records(machines: Machines) -> None:
-    """A script can't lose a running node's records, but can remove a dead node."""
+    """A script loses a node's records only with --yes, whether or not the node runs."""
     found(machines, "")
     join(machines, "b1", 'objects = "trail"', processes=2)
     blocker = machines.folder / "b1" / "trail"
@@ -95,7 +95,8 @@ def test_remove_asks_before_it_loses_records(machines: Machines) -> None:
     machines.kill("b1")
     declined = remove_at_terminal(machines, "b1", b"no\n")
     assert (declined.returncode, "Remove b1 anyway?" in declined.stderr) == (1, True)
-    removed = command(machines, "node", "remove", "b1")
+    assert command(machines, "node", "remove", "b1").returncode == 1
+    removed = command(machines, "node", "remove", "b1", "--yes")
     assert (removed.returncode, "b1 is down" in removed.stderr) == (0, True), removed.stderr
     wait_for(lambda: bool(verified(machines, "a1").get("lost")))
     assert verified(machines, "a1")["verdict"] == "incomplete"

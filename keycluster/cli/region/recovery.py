@@ -1,7 +1,7 @@
 """`keycluster region recover`: makes one stopped node the only voter after a majority of voters is permanently lost.
 
-Nothing is changed until the operator has seen the possible data loss and confirmed. If anything shows that the node
-lacks writes, or the archive can't show that it lacks none, the operator must accept that loss by name.
+Nothing is changed until the operator has seen the possible data loss and confirmed. Unless the node saw the quorum
+go, and the archive shows that it lacks no write, the operator must accept a loss by name (safety rule 6).
 """
 
 from collections.abc import Iterator
@@ -25,6 +25,7 @@ from keycluster.node.consensus.peer_histories import read_reports
 from keycluster.node.daemon.kms import OpenDataDirectory, open_folder
 from keycluster.node.daemon.service_variables import default_file
 from keycluster.node.identity.certificates import certified_for
+from keycluster.node.membership.quorum_witness import saw_quorum_go
 from keycluster.node.membership.recovery import (
     RecoveryRefused,
     Survivor,
@@ -40,6 +41,10 @@ KEPT_OUT: Final = (
     "applications are kept out until you have repeated the lost revocations (docs/operate/runbook.md):",
     "  1. before you start the node, get an access key that works: keycluster access-key recover",
     "  2. once it serves: keycluster region confirm-restore --trail PLACE --replay",
+)
+WAS_AWAY: Final = (
+    "the others may have accepted writes without this node: it wasn't serving when the quorum was lost, or has been "
+    "stopped for over an hour"
 )
 
 
@@ -82,6 +87,7 @@ async def _recover(
         folder.stores,
         is_rolled_back=is_rolled_back(config.data, environment.disk),
         reports=read_reports(config.data, environment.disk),
+        was_away=not saw_quorum_go(config.data, environment.disk, environment.clock),
     )
     secrets = certified_for(
         *node_hosts(config),
@@ -137,7 +143,7 @@ def _possible_loss(survivor: Survivor, archive: ArchiveEnd | str, *, has_archive
         return "another member had later writes than this node"
     if has_archive and isinstance(archive, str):
         return f"the archive may have later writes than this node: {archive}"
-    return None
+    return WAS_AWAY if survivor.was_away else None
 
 
 def _ways_out(survivor: Survivor, archive: ArchiveEnd | str, has_archive: bool) -> str:
@@ -199,6 +205,7 @@ def _facts(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) ->
         "NewestChange": survivor.changed / SECOND,
         "EntriesMissing": max(survivor.acknowledged - survivor.last_index, _further(survivor, archive)),
         "MembersAhead": list(survivor.ahead),
+        "SawQuorumGo": not survivor.was_away,
         "RolledBack": survivor.is_rolled_back,
         "Archive": _archive_facts(survivor, archive),
         "VoidCommands": list(survivor.void),
@@ -220,8 +227,12 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
     elif survivor.ahead:
         since = when(survivor.complete_until / SECOND)
         yield f"known missing  writes after {since}, which {', '.join(survivor.ahead)} had"
+    elif missing:
+        yield f"known missing  {missing} entries, which another member had"
+    elif survivor.was_away:
+        yield f"may be missing any write after {when(survivor.changed / SECOND)}, because this node was away"
     else:
-        yield f"known missing  {f'{missing} entries, which another member had' if missing else 'nothing'}"
+        yield "known missing  nothing"
     yield f"the archive    {printable(_archive_line(survivor, archive))}"
     for name in survivor.void:
         yield f"is skipped     {name}, which this release fails at. If the others ran another release, use that"
@@ -234,6 +245,6 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
         yield "recover on a member that wasn't rolled back, such as a standby. Continue here only if none is left."
         yield "If all were rolled back, choose the one whose disk is the most recent."
     else:
-        yield "so are revocations. If this node served until the quorum was lost, nothing is missing."
-        yield "If it was down or cut off before that, add --lose-later-writes, and repeat the lost revocations."
+        yield "so are revocations. A node can't tell the others' loss from its own partition."
+        yield "If it was cut off while they served, add --lose-later-writes, and repeat the lost revocations."
         yield "If several nodes survived, choose the one whose log ends in the highest term, then at the highest entry."

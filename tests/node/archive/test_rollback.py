@@ -3,10 +3,13 @@
 import pytest
 import trio
 
+from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.schema.region.records import load_region
+from keycluster.cluster.types import SECOND
 from keycluster.node.archive import segment
-from tests.support.node.archive_scene import ALONE, play, soon
+from keycluster.simulations.region.environment.objects import Outage
+from tests.support.node.archive_scene import ALONE, play, shorten_logs, soon
 
 pytestmark = pytest.mark.slow
 
@@ -46,6 +49,57 @@ def test_only_the_regions_own_segments_stop_it(is_forged, monkeypatch):
         await soon(lambda: scene.archive.timeline != timeline and scene.archive.chain)
         assert load_region(scene.region.view()).contested_timeline == timeline
         scene.region.checks.failures.clear()  # They rightly report that the nodes have lost entries.
+
+    play(body)
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "a restart", "many writes"])
+def test_a_rollback_is_found_once_a_late_store_responds(meanwhile):
+    """Safety rule 6. The nodes serve until then, and their logs grow past the lost entries."""
+
+    async def body(scene):
+        key = await scene.caught_up()
+        disks, timeline = {node: node.disk.files() for node in scene.region.up()}, scene.archive.timeline
+        await trio.sleep(1)
+        revoked_at = applied_time(scene.region.view())
+        await scene.client.disable_key(key_id=key)
+        for _ in range(2):
+            await scene.caught_up()
+        scene.store.outage = Outage.REFUSES
+        assert await cold_start(scene, disks)
+        if meanwhile == "many writes":
+            shorten_logs(scene)
+        for _ in range(100 if meanwhile == "many writes" else 20):
+            await scene.create_key()
+        if meanwhile == "a restart":
+            assert await cold_start(scene)
+        scene.store.outage = None
+        await soon(lambda: load_region(scene.region.view()).held_before)
+        region = load_region(scene.region.view())
+        assert region.contested_timeline == timeline
+        assert 0 < region.backup_time <= revoked_at
+        scene.region.checks.failures.clear()  # They rightly report that the nodes have lost entries.
+
+    play(body)
+
+
+def test_a_clone_that_writes_after_the_start_stops_nothing():
+    """The lost writes stand in for a clone's, because the nodes seem to have started before them."""
+
+    async def body(scene):
+        await scene.caught_up()
+        disks, timeline = {node: node.disk.files() for node in scene.region.up()}, scene.archive.timeline
+        cloned_at = scene.archive.time
+        for _ in range(2):
+            await scene.caught_up()
+        scene.store.outage = Outage.REFUSES
+        assert await cold_start(scene, disks)
+        for node in scene.region.up():
+            node.running.archiver._started = cloned_at - 60 * SECOND
+        scene.store.outage = None
+        await soon(lambda: scene.archive.timeline != timeline and scene.archive.chain)
+        assert not load_region(scene.region.view()).held_before
+        scene.region.checks.failures.clear()
 
     play(body)
 
