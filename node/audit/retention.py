@@ -1,8 +1,8 @@
 """Deletes the oldest files of an audit trail in a directory, so that it never fills the disk.
 
-Files older than `keep_days` are deleted for all accounts. Younger ones go only if they exceed `keep_bytes` or, without
-that setting, if the file system runs short of blocks or inodes. Then the largest accounts are trimmed to a common size.
-So an account that uses no more than an equal share never loses a file to another's volume.
+`node/storage/retention_rule.py` has the limits. Expired files are deleted for all accounts. If younger ones must go,
+the largest accounts are trimmed to a common size. So an account that uses no more than an equal share never loses a
+file to another's volume.
 
 A signed note is written before each removal (`removals.py`). Without the region's digest key, nothing is removed.
 
@@ -13,7 +13,6 @@ be deleted to free space.
 Summaries count towards the trail's size, and go just before the first file that they cover. They need no note.
 """
 
-import sys
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
@@ -40,27 +39,15 @@ from keycluster.node.audit.removals import (
     Removal,
     sign_removal,
 )
-from keycluster.node.audit.trail_directory import Space, StoredFile, TrailDirectory
+from keycluster.node.audit.trail_directory import StoredFile, TrailDirectory
+from keycluster.node.storage.retention_rule import DATED, EarlyRemoval, RetentionRule, Space, moment_of, trimmed_size
 
 EVERY_S: Final = 300.0
-RESERVE_SHARE: Final = 5
-RESERVE_MAX: Final = Space(3 << 30, 200_000)
-"""A file system is short if less than 1/`RESERVE_SHARE` of it is free, and less than `RESERVE_MAX`. That is more than a
-directory archive leaves free, and than the level at which `doctor` warns, so the trail causes neither failure."""
-GUARANTEED_SHARE: Final = 10
-"""A shortage never cuts the trail below 1/`GUARANTEED_SHARE` of its file system. Otherwise any program that fills the
-disk would erase all records."""
-SPARE: Final = 20
-"""Trimming frees an extra 1/`SPARE` of the limit, so that files aren't deleted one at a time."""
-WARNED_FOR: Final = timedelta(days=30)
-"""Longer than it takes a trail of 400 days to refill its spare room, so a lasting shortage gives a lasting warning."""
 LINES_MAX: Final = 1_000
 """Number of removal notes that are kept as history."""
 NO_KEY_S: Final = 10.0
 
 _DAY: Final = timedelta(days=1)
-_DATED: Final = date(1971, 1, 1)
-"""Files from before this day have no age."""
 
 log = structlog.get_logger(__name__)
 
@@ -100,19 +87,16 @@ class Retention:
         self._root = root
         self._trail = TrailDirectory(root, disk, region)
         self._notes = root / REMOVED / f"{owner}.jsonl"
-        self._data = data
         self._disk = disk
         self._clock = clock
         self._proven_time = proven_time or clock.wall
-        self._keep_days = keep_days
-        self._keep_bytes = keep_bytes
+        self._rule = RetentionRule(root, disk, keep_days, keep_bytes, data)
         self._expired_on: date | None = None
         """The day on which files were last deleted for their age."""
         self._settled = Space()
-        self._settled_until = _DATED
+        self._settled_until = DATED
         """`_settled` is the size of the days before this one, which get no more files. Removals may have reduced it."""
-        self._last_cut: tuple[datetime, datetime] | None = None
-        """The time of this node's last removal for lack of space, and that of the newest file in any such removal."""
+        self._last_cut: EarlyRemoval | None = None
         self._has_read_notes = False
         self._fails = False
 
@@ -139,15 +123,7 @@ class Retention:
 
     def warning(self) -> str | None:
         """Returns a warning if a shortage has lately cost records that `keep_days` would have kept."""
-        if self._keep_bytes is not None or self._last_cut is None:
-            return None
-        (cut_at, newest), now = self._last_cut, _moment(self._clock.wall())
-        if now - cut_at > WARNED_FOR or (now - newest).days > self._keep_days:
-            return None
-        return (
-            f"the disk of {self._root} was short of space on {cut_at:%Y-%m-%d}, so audit records were deleted up to "
-            f"{newest:%Y-%m-%d %H:%M} UTC, although keep_days is {self._keep_days}"
-        )
+        return self._rule.warning(self._last_cut, moment_of(self._clock.wall()), setting="keep_days")
 
     async def sweep(self) -> None:
         """Deletes expired files, and then the oldest files that exceed the size limit."""
@@ -157,8 +133,8 @@ class Retention:
         if not self._has_read_notes:
             self._remember_cuts(await self._disk.run(self._noted))
             self._has_read_notes = True
-        newest = await self._newest_day(accounts, _moment(self._clock.wall()).date())
-        today = min(newest, _moment(self._proven_time()).date())
+        newest = await self._newest_day(accounts, moment_of(self._clock.wall()).date())
+        today = min(newest, moment_of(self._proven_time()).date())
         if today != self._expired_on:
             await self._expire(accounts, today)
             self._expired_on = today
@@ -167,7 +143,7 @@ class Retention:
 
     async def _newest_day(self, accounts: Sequence[str], limit: date) -> date:
         """Returns the trail's newest day, or `limit` if that is earlier."""
-        newest = _DATED
+        newest = DATED
         for account in accounts:
             if newest < limit:
                 newest = max(newest, await self._disk.run(partial(self._trail.newest_day, account)))
@@ -175,9 +151,9 @@ class Retention:
 
     async def _expire(self, accounts: Sequence[str], today: date) -> None:
         """Lists each day twice, for the note and for the deletion: all accounts' files may not fit into memory."""
-        days, last = set[date](), today - _DAY * (self._keep_days + 1)
+        days, last = set[date](), self._rule.last_expired_day(today)
         for account in accounts:
-            days |= await self._disk.run(partial(self._trail.days, account, _DATED, last))
+            days |= await self._disk.run(partial(self._trail.days, account, DATED, last))
         for day in sorted(days):
             removal = self._removal(FOR_AGE)
             for account in accounts:
@@ -190,31 +166,31 @@ class Retention:
 
     async def _may_be_too_large(self, accounts: Sequence[str], newest: date) -> bool:
         """Decides without listing old days again. If their files have been removed, it errs towards True."""
-        if self._keep_bytes is None and not Space().exceeds(await self._disk.run(self._room)):
+        if self._rule.keep_bytes is None and not Space().exceeds(await self._disk.run(self._rule.room)):
             return False
         # Around midnight, the day before the newest still gets files.
-        settled, first, until = self._settled, self._settled_until, max(_DATED, newest - _DAY)
+        settled, first, until = self._settled, self._settled_until, max(DATED, newest - _DAY)
         if until < first:  # A clock was set back, so days that were settled get files again.
-            settled, first = Space(), _DATED
+            settled, first = Space(), DATED
         changing = Space()
         for account in accounts:
             settled += await self._size(account, first, until - _DAY)
-            changing += await self._size(account, until, date.max) + await self._size(account, date.min, _DATED - _DAY)
+            changing += await self._size(account, until, date.max) + await self._size(account, date.min, DATED - _DAY)
         self._settled, self._settled_until = settled, until
         size = settled + changing
-        return size.exceeds(await self._disk.run(partial(self._limit, size)))
+        return size.exceeds(await self._disk.run(partial(self._rule.limit, size)))
 
     async def _trim(self, accounts: Sequence[str]) -> None:
         """Measures everything again, because other nodes may have removed files, and cuts the largest accounts down."""
         sizes, settled, until = dict[str, Space](), Space(), self._settled_until
         for account in accounts:
-            old = await self._size(account, _DATED, until - _DAY)
-            timeless = await self._size(account, date.min, _DATED - _DAY)
+            old = await self._size(account, DATED, until - _DAY)
+            timeless = await self._size(account, date.min, DATED - _DAY)
             sizes[account] = old + timeless + await self._size(account, until, date.max)
             settled += old
         self._settled, size = settled, sum(sizes.values(), Space())
         # The free space is read last. Otherwise another node's removal would shrink `size` without adding room.
-        limit = await self._disk.run(partial(self._limit, size))
+        limit = await self._disk.run(partial(self._rule.limit, size))
         fair = Space(
             _cap([one.bytes for one in sizes.values()], limit.bytes),
             _cap([one.inodes for one in sizes.values()], limit.inodes),
@@ -226,8 +202,8 @@ class Retention:
     async def _cut_down(self, account: str, size: Space, limit: Space) -> None:
         """Deletes the account's oldest files until the rest is within the limit."""
         days = await self._disk.run(partial(self._trail.days, account))
-        reason = FOR_SHORTAGE if self._keep_bytes is None else FOR_SPACE
-        for day in sorted(days, key=lambda day: (day < _DATED, day)):
+        reason = FOR_SHORTAGE if self._rule.keep_bytes is None else FOR_SPACE
+        for day in sorted(days, key=lambda day: (day < DATED, day)):
             if not size.exceeds(limit):
                 break
             files = []
@@ -237,25 +213,6 @@ class Retention:
                     size -= file.space
             await self._announce(_with_files(self._removal(reason, account), files))
             await self._delete(account, day, files)
-
-    def _room(self) -> Space:
-        """Returns the file system's free space beyond the reserve. A negative part is a shortage."""
-        disk, inodes = self._disk, self._disk.inodes(self._root)
-        reserve = RESERVE_MAX.bytes  # A node's own limits on free space don't shrink with its disk.
-        if self._data is None or disk.device(self._data) != disk.device(self._root):
-            reserve = min(reserve, disk.capacity(self._root) // RESERVE_SHARE)
-        free = Space(disk.free(self._root), inodes.free)
-        return free - Space(reserve, min(RESERVE_MAX.inodes, inodes.total // RESERVE_SHARE))
-
-    def _limit(self, size: Space) -> Space:
-        """Returns the space that the trail may take, if it takes `size` now."""
-        if self._keep_bytes is not None:
-            return Space(self._keep_bytes, sys.maxsize)
-        available = size + self._room()
-        return Space(
-            max(available.bytes, self._disk.capacity(self._root) // GUARANTEED_SHARE),
-            max(available.inodes, self._disk.inodes(self._root).total // GUARANTEED_SHARE),
-        )
 
     async def _size(self, account: str, first: date, last: date) -> Space:
         size = Space()
@@ -308,11 +265,9 @@ class Retention:
                 with suppress(ValueError):
                     cut_at = datetime.strptime(removal.time, TIME_FORMAT).replace(tzinfo=UTC)
                     newest = datetime.strptime(removal.last, MINUTE_FORMAT).replace(tzinfo=UTC)
-                    self._last_cut = cut_at, max(newest, self._last_cut[1] if self._last_cut else newest)
-
-
-def _moment(nanoseconds: int) -> datetime:
-    return datetime.fromtimestamp(nanoseconds // SECOND, UTC)
+                    self._last_cut = EarlyRemoval(
+                        cut_at, max(newest, self._last_cut.newest if self._last_cut else newest)
+                    )
 
 
 def _with_files(removal: Removal, files: Iterable[StoredFile]) -> Removal:
@@ -330,7 +285,7 @@ def _with_files(removal: Removal, files: Iterable[StoredFile]) -> Removal:
 
 def _cap(sizes: Collection[int], limit: int) -> int:
     """Returns the size to which the largest accounts are cut. None is larger if their total is within the limit."""
-    return fair_size(sizes, limit - limit // SPARE) if sum(sizes) > limit else limit
+    return fair_size(sizes, trimmed_size(limit)) if sum(sizes) > limit else limit
 
 
 def fair_size(sizes: Collection[int], total: int) -> int:

@@ -7,7 +7,6 @@ millions of directories.
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -15,6 +14,7 @@ from typing import Final, NamedTuple
 from keycluster.cluster.environment import Disk
 from keycluster.node.audit.summaries.layout import MARKS, OF_DAYS, OF_FILES, SUMMARIES
 from keycluster.node.object_stores.directory_store import METADATA_SUFFIX
+from keycluster.node.storage.retention_rule import Space
 
 TRAIL: Final = "AWSLogs"
 BLOCK_BYTES: Final = 4096
@@ -38,23 +38,6 @@ _SUMMARY: Final = re.compile(
     re.ASCII,
 )
 """Like `_FILE`, for summaries and marks. A day summary and its mark have no minute, so they are deleted first."""
-
-
-@dataclass(frozen=True, slots=True)
-class Space:
-    """An amount of a file system's blocks and inodes."""
-
-    bytes: int = 0
-    inodes: int = 0
-
-    def __add__(self, other: Space) -> Space:
-        return Space(self.bytes + other.bytes, self.inodes + other.inodes)
-
-    def __sub__(self, other: Space) -> Space:
-        return Space(self.bytes - other.bytes, self.inodes - other.inodes)
-
-    def exceeds(self, other: Space) -> bool:
-        return self.bytes > other.bytes or self.inodes > other.inodes
 
 
 class StoredFile(NamedTuple):

@@ -1,1 +1,1 @@
-"""A node's data directory, and the daily work on its databases."""
+"""A node's data directory, the daily work on its databases, and the retention of audit records on a disk."""
