@@ -50,7 +50,7 @@ RELEASED: Final[dict[str, dict[str, str]]] = {
         HSM: "device.module device.token device.pin_file device.variables device.timeout_seconds "
         "device.allow_extractable device.part_bytes device.retired_keys",
     },
-    "0.8.0": {NODE: "audit.spool_bytes", HSM: ""},
+    "0.8.0": {NODE: "audit.spool_bytes", HSM: "limits.log_days"},
 }
 """The settings that each release added. None may be removed, because later releases must accept older files."""
 

@@ -13,5 +13,4 @@ class LinkFeature(NamedTuple):
     summary: str
 
 
-HELD_AFTER_RESTORE: Final = LinkFeature(6, "A key's new material after a restore encrypts only once a backup has it.")
-BACKUP_GATE: Final = LinkFeature(6, "No permanent key is created while automatic backups work at no member.")
+SECOND_CLOCK: Final = LinkFeature(7, "A member tells the others its time, without which no log file expires.")

@@ -47,6 +47,8 @@ class CallDetails(msgspec.Struct, gc=False):
     """The account in which the caller, an operator, makes this read (`as_auditor`)."""
     operation: str = ""
     """The operation's name, for when `CallResult.operation` is empty because the credentials were rejected."""
+    material: bytes = b""
+    """The material with which an HSM has served an Encrypt. Neither the response nor its blob names it."""
 
 
 class CallResult(msgspec.Struct, frozen=True):

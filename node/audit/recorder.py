@@ -123,7 +123,7 @@ class AuditRecorder:
             origin,
             _NOTHING if get is None or request is None else get(request),
             key,
-            material or "",
+            details.material or material or "",
             caller=self._recorded(caller) if caller.identity else None,
             version=VERSION,
         )

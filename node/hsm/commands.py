@@ -365,7 +365,12 @@ class CommandHandler:
         health, state = await self._members.health(), self._custody.backup_state()
         if not health.trouble and self._device_keys.status().trouble:
             health = replace(health, trouble=DEVICE_KEY_TROUBLE)
-        return replace(health, keys_without_backup=state.keys_without_backup, has_automatic_backups=state.is_automatic)
+        return replace(
+            health,
+            keys_without_backup=state.keys_without_backup,
+            has_automatic_backups=state.is_automatic,
+            time=self._clock.wall(),
+        )
 
     async def _list_keys(self, _client: ClientSession, request: ListKeys, _request_id: bytes) -> HsmMessage:
         return self._keys.names(request)

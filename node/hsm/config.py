@@ -31,6 +31,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER
+from keycluster.node.config import KEEP_DAYS_DEFAULT, KEEP_DAYS_MAX
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.settings.device import DeviceConfig, DeviceTable, checked_device, device_table
 from keycluster.node.settings.listeners import (
@@ -62,7 +63,8 @@ METRICS_LISTEN_DEFAULT: Final = "127.0.0.1:7901"
 """The default address of the monitoring port. It differs from a KMS node's, so that both can run on one machine."""
 USES_PER_SECOND_DEFAULT: Final = 10_000
 USES_PER_SECOND_MAX: Final = 10_000_000
-LOG_BYTES_DEFAULT: Final = 4 << 30
+LOG_BYTES_FORMER_DEFAULT: Final = 4 << 30
+"""Releases up to 0.7.0 wrote this `log_bytes` into every file that they generated, so nobody has chosen it."""
 LOG_BYTES_MIN: Final = 1 << 20
 LOG_BYTES_LIMIT: Final = 1 << 50
 CUT_OFF_SECONDS_MIN, CUT_OFF_SECONDS_MAX = 10, 30 * 86_400
@@ -96,8 +98,9 @@ class HsmConfig:
     """KMIP clients, or groups of them, whose new keys are activated immediately."""
     uses_per_second: int = USES_PER_SECOND_DEFAULT
     """Rate limit for encryptions and decryptions on this node."""
-    log_bytes: int = LOG_BYTES_DEFAULT
-    """Maximum total size of the node's log files."""
+    log_days: int = KEEP_DAYS_DEFAULT
+    log_bytes: int | None = None
+    """Maximum total size of the node's log files, or None if only the disk limits it."""
     metrics: MetricsConfig | None = None
     """The monitoring port, or None if it is disabled."""
     cut_off_seconds: int = 0
@@ -143,8 +146,11 @@ class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
 class _Limits(Struct, forbid_unknown_fields=True, kw_only=True):
     uses_per_second: int = USES_PER_SECOND_DEFAULT
     """Rate limit for encryptions and decryptions on this node. Each crypto user has its own, of the same size."""
-    log_bytes: int = LOG_BYTES_DEFAULT
-    """Maximum size of the node's own log, at least 1048576. The oldest files are deleted first."""
+    log_days: int = KEEP_DAYS_DEFAULT
+    """Number of days for which the node's own [log](../hsm/cluster.md#the-log) is kept, up to 36500."""
+    log_bytes: int | UnsetType = UNSET
+    """Size limit for the log, at least 1048576. Without it, files are deleted early only if their disk runs short.
+    Exactly 4294967296, which earlier releases wrote by themselves, counts as not set."""
     cut_off_seconds: int = 0
     """Maximum time that this node serves while it is [cut off](../reference/hsm.md#partitions) from the other members,
     and so may miss revocations: 10 to 2592000, or 0 for no limit."""
@@ -214,6 +220,7 @@ def write_hsm_config(config: HsmConfig) -> str:
         limits=toml_table(
             uses_per_second=config.uses_per_second,
             cut_off_seconds=config.cut_off_seconds or None,
+            log_days=None if config.log_days == KEEP_DAYS_DEFAULT else config.log_days,
             log_bytes=config.log_bytes,
         ),
     )
@@ -228,8 +235,11 @@ def _checked(file: _File, folder: Path) -> HsmConfig:
     limits, data = file.limits, checked_path("data", file.data, folder)
     if not 1 <= limits.uses_per_second <= USES_PER_SECOND_MAX:
         raise ConfigError(f"limits.uses_per_second: must be 1 to {USES_PER_SECOND_MAX}, not {limits.uses_per_second}")
-    if not LOG_BYTES_MIN <= limits.log_bytes <= LOG_BYTES_LIMIT:
-        raise ConfigError(f"limits.log_bytes: must be {LOG_BYTES_MIN} to {LOG_BYTES_LIMIT}, not {limits.log_bytes}")
+    if not 1 <= limits.log_days <= KEEP_DAYS_MAX:
+        raise ConfigError(f"limits.log_days: must be 1 to {KEEP_DAYS_MAX}, not {limits.log_days}")
+    log_bytes = None if limits.log_bytes is UNSET or limits.log_bytes == LOG_BYTES_FORMER_DEFAULT else limits.log_bytes
+    if log_bytes is not None and not LOG_BYTES_MIN <= log_bytes <= LOG_BYTES_LIMIT:
+        raise ConfigError(f"limits.log_bytes: must be {LOG_BYTES_MIN} to {LOG_BYTES_LIMIT}, not {log_bytes}")
     if limits.cut_off_seconds and not CUT_OFF_SECONDS_MIN <= limits.cut_off_seconds <= CUT_OFF_SECONDS_MAX:
         allowed = f"0, or {CUT_OFF_SECONDS_MIN} to {CUT_OFF_SECONDS_MAX}"
         raise ConfigError(f"limits.cut_off_seconds: must be {allowed}, not {limits.cut_off_seconds}")
@@ -252,7 +262,8 @@ def _checked(file: _File, folder: Path) -> HsmConfig:
         kmip=kmip,
         active_keys_of=active_keys_of,
         uses_per_second=limits.uses_per_second,
-        log_bytes=limits.log_bytes,
+        log_days=limits.log_days,
+        log_bytes=log_bytes,
         metrics=_metrics(file.metrics),
         cut_off_seconds=limits.cut_off_seconds,
         device=device,

@@ -28,6 +28,15 @@ class PlannedUse(NamedTuple):
     """The key's other materials with the same device key. One of them may have encrypted the ciphertext."""
 
 
+class Output(NamedTuple):
+    content: bytes
+    material: bytes
+    """The name of the material that has produced the content."""
+
+    def __repr__(self) -> str:
+        return f"Output({len(self.content)} bytes)"
+
+
 def is_ciphertext_of(key: DeviceKey, content: bytes) -> bool:
     length = len(content) - _HEADER_BYTES
     return length > SEALED_OVERHEAD_BYTES and not length % AES_BLOCK_BYTES and content.startswith(key.id)
@@ -43,7 +52,7 @@ class DoubleEncryption:
 
     async def encrypt(
         self, key: DeviceKey, uses: Sequence[PlannedUse], deadline: float
-    ) -> Sequence[bytes | TokenError]:
+    ) -> Sequence[Output | TokenError]:
         results = list(await self._token.use([_padded(each.use) for each in uses]))
         calls = {
             place: CbcCall(key, True, self._entropy.random_bytes(AES_BLOCK_BYTES), inner)
@@ -53,11 +62,14 @@ class DoubleEncryption:
         prefix, outers = key.id, await self._cbc(key, list(calls.values()), deadline)
         for (place, call), outer in zip(calls.items(), outers, strict=True):
             results[place] = prefix + call.iv + outer if isinstance(outer, bytes) else outer
-        return results
+        return [
+            Output(result, each.use.key) if isinstance(result, bytes) else result
+            for each, result in zip(uses, results, strict=True)
+        ]
 
     async def decrypt(
         self, key: DeviceKey, uses: Sequence[PlannedUse], deadline: float
-    ) -> Sequence[bytes | TokenError]:
+    ) -> Sequence[Output | TokenError]:
         """Each content must pass `is_ciphertext_of`."""
         contents = (each.use.content for each in uses)
         calls = [
@@ -83,12 +95,12 @@ class DoubleEncryption:
                 results[place] = DeviceFailed(f"{DEVICE_KEY_REFUSAL}{key}: the device returns wrong results")
         return results
 
-    async def _open(self, asked: PlannedUse, inner: bytes) -> bytes | TokenError:
+    async def _open(self, asked: PlannedUse, inner: bytes) -> Output | TokenError:
         for material in (asked.use.key, *asked.alternatives):
             [result] = await self._token.use([Use(material, False, inner, asked.use.aad)])
             if not isinstance(result, CiphertextRefused):
                 break
-        return result[: -result[-1]] if isinstance(result, bytes) else result
+        return Output(result[: -result[-1]], material) if isinstance(result, bytes) else result
 
     async def _cbc(self, key: DeviceKey, calls: Sequence[CbcCall], deadline: float) -> list[bytes | DeviceFailed]:
         if self._device is None:

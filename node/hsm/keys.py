@@ -1,6 +1,6 @@
 """Creates, uses and deletes the cluster's keys on this HSM node."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from math import inf
 from typing import Final
 
@@ -25,9 +25,10 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
 from keycluster.cluster.wire.hsm_officer import DescribeKeys, KeyDescribed, KeysDescribed
-from keycluster.node.hsm.double_encryption import DoubleEncryption, PlannedUse, is_ciphertext_of
+from keycluster.node.hsm.double_encryption import DoubleEncryption, Output, PlannedUse, is_ciphertext_of
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
-from keycluster.node.hsm.fresh_material import HELD, precedence, released
+from keycluster.node.hsm.fresh_material import HELD, is_original, precedence, released
+from keycluster.node.hsm.state.backup_gate import BackupGate
 from keycluster.node.hsm.state.durability import AZS_MIN
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -66,7 +67,7 @@ class TenantKeys:
         token: Token,
         double: DoubleEncryption,
         clock: Clock,
-        require_backups: Callable[[], Awaitable[None]],
+        backups: BackupGate,
     ) -> None:
         self._sharing = sharing
         self._others = others
@@ -74,14 +75,14 @@ class TenantKeys:
         self._token = token
         self._double = double
         self._clock = clock
-        self._require_backups = require_backups
+        self._backups = backups
 
     # Writes.
 
     async def make(self, request: MakeKey, request_id: bytes, *, is_additional: bool = False) -> KeyMade:
         """Creates and replicates an AES key. Idempotent: a retry sends the existing key to the members that lack it."""
         if request.key not in self._sharing.keys:
-            await self._require_backups()
+            self._backups.refuse_if_failing()  # Or each attempt during an outage would leave an orphan.
         await self._sharing.new_key(
             request.key, request_id=request_id, made_at=self._clock.wall(), is_additional=is_additional
         )
@@ -92,7 +93,11 @@ class TenantKeys:
             raise HsmRefusal(
                 HsmCode.TOO_FEW_COPIES, f"the key is only in {' and '.join(azs)}: no member in another AZ can store it"
             )
-        return KeyMade(azs)
+        if request.key == KMIP_KEY:  # The backup of a KMIP object has the key that encrypts it.
+            return KeyMade(azs)
+        # The material is stored already, but no KMS key has it until the region gets this response.
+        async with self._backups.ahead_of():
+            return KeyMade(azs)
 
     async def _spread(self, key: bytes) -> tuple[str, ...]:
         """Replicates a key to all members, and returns the AZs that are known to have it on disk.
@@ -156,16 +161,16 @@ class TenantKeys:
 
         answers = await self._carry_out([each.use for each in single.values()])
         for (place, planned), answer in zip(single.items(), answers, strict=True):
-            results[place] = await self._result(planned, answer)
+            results[place] = self._result(requests[place].key, await self._with_alternatives(planned, answer))
 
         async def use_device(device_key: DeviceKey, encrypts: bool, batch: dict[int, PlannedUse]) -> None:
             run = self._double.encrypt if encrypts else self._double.decrypt
             try:
-                answers = await run(device_key, list(batch.values()), deadline)
+                outcomes = await run(device_key, list(batch.values()), deadline)
             except TokenError as error:
-                answers = [error] * len(batch)
-            for place, answer in zip(batch, answers, strict=True):
-                results[place] = Content(answer) if isinstance(answer, bytes) else refusal_of(answer)
+                outcomes = [error] * len(batch)
+            for place, outcome in zip(batch, outcomes, strict=True):
+                results[place] = self._result(requests[place].key, outcome)
 
         if double:  # Concurrently, or the first batch's results would expire while the second waits for the device.
             async with trio.open_nursery() as nursery:
@@ -224,7 +229,8 @@ class TenantKeys:
                 raise HsmRefusal(HsmCode.AWAITS_BACKUP, "the key only decrypts until a backup has its new material")
             ranks = {material: precedence(fact) for material, fact in facts.items()}
             highest = max(ranks.values())
-            return {material: fact for material, fact in facts.items() if ranks[material] == highest}
+            # Sorted, so that all members name the same material if two of them have generated one concurrently.
+            return {material: facts[material] for material in sorted(facts) if ranks[material] == highest}
         # The internal key that encrypts KMIP objects protects newly created keys, so it never falls back to material
         # from before the rotation.
         self._sharing.check_may_create_keys()
@@ -259,15 +265,27 @@ class TenantKeys:
             await self._spread(key)  # Another AZ may have the key without this member knowing.
         raise HsmRefusal(HsmCode.TOO_FEW_COPIES, f"key {key.hex()} isn't in two AZs yet")
 
-    async def _result(self, planned: PlannedUse, answer: bytes | TokenError) -> Result:
+    async def _with_alternatives(self, planned: PlannedUse, answer: bytes | TokenError) -> Output | TokenError:
         if isinstance(answer, bytes):
-            return Content(answer)
+            return Output(answer, planned.use.key)
         if isinstance(answer, CiphertextRefused):
             for material in planned.alternatives:
                 [again] = await self._carry_out([Use(material, False, planned.use.content, planned.use.aad)])
                 if isinstance(again, bytes):
-                    return Content(again)
-        return refusal_of(answer)
+                    return Output(again, material)
+        return answer
+
+    def _result(self, key: bytes, outcome: Output | TokenError) -> Result:
+        if isinstance(outcome, TokenError):
+            return refusal_of(outcome)
+        if not self._sharing.has_replaced_material:
+            return Content(outcome.content)
+        # Safety rule 2. If the region took all of a key's materials for one:
+        #   1. The officer adopts another device key.
+        #   2. A re-encryption job sees the same KeyMaterialId as before, and reports that no row is left.
+        #   3. The officer destroys the old device key, which every row still needs.
+        record = self._sharing.keys.get(key, {}).get(outcome.material)
+        return Content(outcome.content, b"" if record is not None and is_original(record) else outcome.material)
 
 
 def refusal_of(error: TokenError) -> HsmRefusal:

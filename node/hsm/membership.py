@@ -50,6 +50,7 @@ from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.durability import require_durable
 from keycluster.node.hsm.state.expiries import ClientExpiries
 from keycluster.node.hsm.state.log import HsmLog
+from keycluster.node.hsm.state.log_retention import LogRetention
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import UNFINISHED_TEXT, MemberIdentity, ReplicatedState
 from keycluster.node.hsm.state.retired_cas import check_issuer
@@ -83,6 +84,7 @@ class MembershipCommands:
         *,
         token: Token,
         log: HsmLog,
+        retention: LogRetention,
         upkeep: StoreUpkeep,
     ) -> None:
         self._upkeep = upkeep
@@ -98,6 +100,7 @@ class MembershipCommands:
         self._attempts = attempts
         self._token = token
         self._log = log
+        self._retention = retention
 
     @property
     def is_removed(self) -> bool:
@@ -216,6 +219,7 @@ class MembershipCommands:
             is_suspended=self.is_suspended,
             time=now,
             key_files_on_data_disk=self.key_files_on_data_disk(),
+            log_warning=self._retention.warning(),
         )
 
     async def change(self, fact: Fact) -> Spread:

@@ -24,7 +24,7 @@ from keycluster.node.hsm.applications.commands import ApplicationCommands
 from keycluster.node.hsm.applications.crypto_users import CryptoUsers
 from keycluster.node.hsm.applications.keys import ApplicationKeys
 from keycluster.node.hsm.commands import CommandHandler
-from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.hsm.config import LOG_BYTES_LIMIT, HsmConfig
 from keycluster.node.hsm.custody.automatic import AutomaticBackups, OpenStore, no_stores
 from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.custody.device_keys import DeviceKeys
@@ -41,7 +41,8 @@ from keycluster.node.hsm.kmip.shared_objects import SharedObjects
 from keycluster.node.hsm.membership import MembershipCommands
 from keycluster.node.hsm.rate_limit import KeyUseLimiter
 from keycluster.node.hsm.server import HsmServer
-from keycluster.node.hsm.state.log import HsmLog
+from keycluster.node.hsm.state.log import FILE_BYTES_MAX, HsmLog
+from keycluster.node.hsm.state.log_retention import LogRetention
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import reported_version, write_report
 from keycluster.node.hsm.state.member_tls import MemberTls
@@ -58,11 +59,14 @@ from keycluster.node.hsm.users import Users
 from keycluster.node.hsm_protocol.facts import RecordSigner
 from keycluster.node.identity.pki import public_key_of
 from keycluster.node.settings.listeners import ListenerConfig
+from keycluster.node.storage.retention_rule import RetentionRule
 from keycluster.node.storage.store_upkeep import StoreUpkeep
 
 FATAL: Final = (StoreError, InvariantBroken, TokenError)
 """Exceptions that stop the node if any component raises them. Token failures during requests become error responses."""
 UPKEEP_POLL_S: Final = 5.0
+LOG_FILES_MIN: Final = 8
+"""A log with a small `log_bytes` still has this many files, so that one deletion takes only a part of it."""
 
 log = structlog.get_logger(__name__)
 
@@ -87,7 +91,11 @@ class HsmNode:
         self._disk = environment.disk
         disk, entropy, clock = environment.disk, environment.entropy, environment.clock
         self.token = open_token(config, secrets, disk=disk, entropy=entropy)
-        self.log = HsmLog(config.data / LOG_FOLDER, disk=environment.audit_disk, bytes_max=config.log_bytes)
+        rule = RetentionRule(
+            config.data / LOG_FOLDER, environment.audit_disk, config.log_days, config.log_bytes, config.data
+        )
+        file_bytes_max = min(FILE_BYTES_MAX, (config.log_bytes or LOG_BYTES_LIMIT) // LOG_FILES_MIN)
+        self.log = HsmLog(rule.folder, disk=rule.disk, file_bytes_max=file_bytes_max)
         self.sharing = ReplicatedState(
             secrets.membership,
             store=store,
@@ -111,8 +119,15 @@ class HsmNode:
         double = DoubleEncryption(self.token, self.device, entropy)
         self.attempts = RotationAttempts(self.sharing, self.others)
         self.upkeep = StoreUpkeep(config.node, (store,), environment)
+        self.log_retention = LogRetention(rule, self.log, self.sharing, self.others, clock=clock)
         members = MembershipCommands(
-            self.sharing, self.others, self.attempts, token=self.token, log=self.log, upkeep=self.upkeep
+            self.sharing,
+            self.others,
+            self.attempts,
+            token=self.token,
+            log=self.log,
+            retention=self.log_retention,
+            upkeep=self.upkeep,
         )
         self._tombstones = SessionTombstones(self.sharing, self.others, members.cursors)
         snapshots = SnapshotSource(
@@ -120,14 +135,12 @@ class HsmNode:
         )
         self.backups = AutomaticBackups(
             self.sharing,
-            self.others,
             snapshots,
             trouble=members.trouble,
             hsm_log=self.log,
             environment=environment,
             open_store=open_store,
         )
-        require_backups = self.backups.require_working
         self.keys = TenantKeys(
             self.sharing,
             self.others,
@@ -135,12 +148,12 @@ class HsmNode:
             token=self.token,
             double=double,
             clock=clock,
-            require_backups=require_backups,
+            backups=self.backups,
         )
         rate = KeyUseLimiter(clock, config.uses_per_second)
         masking = MaskingKeys(self.sharing, self.others, token=self.token)
         self.application_keys = ApplicationKeys(
-            self.sharing, self.others, masking, token=self.token, clock=clock, require_backups=require_backups
+            self.sharing, self.others, masking, token=self.token, clock=clock, backups=self.backups
         )
         self.crypto_users = CryptoUsers(
             self.sharing,
@@ -189,7 +202,7 @@ class HsmNode:
             clock=clock,
             helpers=environment.helpers,
         )
-        kmip_objects = SharedObjects(self.sharing, self.others, require_backups=require_backups)
+        kmip_objects = SharedObjects(self.sharing, self.others, backups=self.backups)
         self.kmip = KmipOperations(kmip_host, kmip_objects, self.application_keys, clock=clock, entropy=entropy)
         self.members = members
         self.extra_actors: list[ActorSpec] = []
@@ -211,6 +224,7 @@ class HsmNode:
                 else (actor("device", self.device.run), actor("device keys", self.device_keys.run))
             ),
             actor("log", self.log.run),
+            ActorSpec("log retention", self.log_retention.run, OnFailure.RESTART),
             actor("other members", self.others.run),
             actor("link", self._serve),
             *(() if self.config.kmip is None else (actor("KMIP", partial(self._serve_kmip, self.config.kmip)),)),

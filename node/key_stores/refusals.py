@@ -34,8 +34,8 @@ _TEXTS: Final[Mapping[HsmCode, str]] = {
         "key's new material. Run `keycluster hsm backup enable` or `keycluster hsm backup create`."
     ),
     HsmCode.BACKUPS_FAILING: (
-        "Automatic backups work at no HSM of the CloudHSM cluster. Repair them (`keycluster hsm backup status` shows "
-        "the cause), or run `keycluster hsm backup off`."
+        "No HSM of the CloudHSM cluster can store a backup of the key. Repair the automatic backups (`keycluster hsm "
+        "backup status` shows the cause), or run `keycluster hsm backup off`."
     ),
 }
 _ELSEWHERE: Final = frozenset(
@@ -51,7 +51,7 @@ _CODES: Final[Mapping[str, type[KmsError]]] = {
 def may_succeed_elsewhere(refusal: HsmRefusal) -> bool:
     """Whether a request that this HSM rejected may succeed on another.
 
-    Another HSM may have a key or its release, may not have closed our session, or may reach one whose backups work.
+    Another HSM may have a key or its release, may not have closed our session, or may be able to store a backup.
     """
     return refusal.retryable or refusal.code in _ELSEWHERE
 

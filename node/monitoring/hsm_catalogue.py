@@ -24,6 +24,7 @@ class HsmSnapshot:
     is_ready: bool
     is_token_failing: bool
     is_log_failing: bool
+    is_log_cut_early: bool
     lacks_keys: bool
     is_rotation_unfinished: bool
     requests: Mapping[Labels, int]
@@ -98,6 +99,11 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
         lambda now: now.device_keys.keys_without_current,
     ),
     _gauge("log_failing", "1 if the log can't be written, so that requests fail", lambda now: now.is_log_failing),
+    _gauge(
+        "log_cut_early",
+        "1 for 30 days after a shortage of disk space has cost log entries that were younger than `log_days`",
+        lambda now: now.is_log_cut_early,
+    ),
     _gauges("member_reachable", "1 if this member is connected to the other", "member", lambda now: now.reachable),
     _gauges(
         "member_unsynced_seconds",

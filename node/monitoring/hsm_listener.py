@@ -56,6 +56,7 @@ class HsmListener(MetricsListener):
         self._users = node.users
         self._token = node.token
         self._log = node.log
+        self._retention = node.log_retention
         self._backups = node.backups
         self._device_keys = node.device_keys
         self._upkeep = node.upkeep
@@ -91,6 +92,7 @@ class HsmListener(MetricsListener):
             is_ready=is_ready,
             is_token_failing=bool(token.trouble),
             is_log_failing=bool(self._log.trouble),
+            is_log_cut_early=bool(self._retention.warning()),
             lacks_keys=bool(self._others.lacking),
             is_rotation_unfinished=bool(self._members.rotation_trouble()),
             requests=dict(self._log.counts),

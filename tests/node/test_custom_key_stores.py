@@ -5,8 +5,12 @@ from pathlib import Path
 import pytest
 import trio
 
+from keycluster.cluster.schema.key_stores.records import hsm_key_name
+from keycluster.cluster.state_machine.keys.descriptions import key_material_id
 from keycluster.cluster.wire import operations as wire
+from keycluster.node.audit.recorder import AuditRecorder
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.custody import back_up, rotate, set_recovery_key
 from tests.support.node.key_stores.whole_nodes import ask, connect, create_store
 from tests.support.node.region_in_process import RegionInProcess, region_in_process
 
@@ -53,3 +57,46 @@ async def test_disconnected_store_gives_nothing_at_any_node(tmp_path: Path) -> N
         for name in ("n0", "n1"):
             opened = await ask(region, name, "Decrypt", wire.DecryptRequest(ciphertext_blob=sealed.ciphertext_blob))
             assert opened.plaintext == b"x"
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_each_response_and_record_names_the_material_that_the_hsm_used(tmp_path: Path, monkeypatch) -> None:
+    async with hsm_cluster(tmp_path / "hsms") as cluster, region_in_process(tmp_path) as region:
+        await region.found("n0")
+        await region.join("n1", az="b")
+        await region.all_serve()
+        await set_recovery_key(cluster.officer, cluster)
+        created = wire.CreateKeyRequest(origin="AWS_CLOUDHSM", custom_key_store_id=await create_store(region, cluster))
+        key = (await ask(region, "n0", "CreateKey", created)).key_metadata.key_id
+        records, put = [], AuditRecorder._put
+        monkeypatch.setattr(
+            AuditRecorder, "_put", lambda self, *given: (records.append(given[0]), put(self, *given))[1]
+        )
+
+        blobs = {}
+        for _ in range(3):
+            found = set()
+            for node in ("n0", "n1"):  # Each prefers the HSM in its own AZ.
+                blob = (
+                    await ask(region, node, "Encrypt", wire.EncryptRequest(key_id=key, plaintext=b"x"))
+                ).ciphertext_blob
+                recorded = next(each.material for each in reversed(records) if each.operation == "Encrypt")
+                found.add(current := key_material_id(key, recorded))
+                blobs[blob] = current
+                for name in ("GenerateDataKey", "GenerateDataKeyWithoutPlaintext"):
+                    request = getattr(wire, f"{name}Request")(key_id=key, key_spec="AES_256")
+                    found.add((await ask(region, node, name, request)).key_material_id)
+                for blob, material in blobs.items():
+                    opened = await ask(region, node, "Decrypt", wire.DecryptRequest(ciphertext_blob=blob))
+                    moved = await ask(
+                        region, node, "ReEncrypt", wire.ReEncryptRequest(ciphertext_blob=blob, destination_key_id=key)
+                    )
+                    assert opened.key_material_id == moved.source_key_material_id == material
+                    found.add(moved.destination_key_material_id)
+            assert found == {current}
+            await rotate(cluster)
+            await back_up(cluster)
+        materials = list(dict.fromkeys(blobs.values()))
+        assert len(materials) == 3
+        assert materials[0] == key_material_id(key, hsm_key_name(key)), "as in the responses of older nodes and HSMs"

@@ -94,8 +94,8 @@ def status(options: argparse.Namespace, output: Output) -> int:
 def _print_stores(members: Sequence[Mapping[str, Any]]) -> None:
     print("\n" + printable(verified_line({member["Node"]: member.get("StoreVerified") for member in members})))
     for member in members:
-        if member.get("StoreWarning"):
-            print(printable(f"warning: {member['Node']}: {member['StoreWarning']}"))
+        for warning in filter(None, (member.get("StoreWarning"), member.get("LogWarning"))):
+            print(printable(f"warning: {member['Node']}: {warning}"))
 
 
 def _print_key_files(members: Sequence[Mapping[str, Any]]) -> None:
@@ -161,6 +161,7 @@ def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
         "LinkVersion": response.link_version,
         "Reaches": [each.node for each in peers if each.is_reached],
         "Log": {"Entries": response.log_entries, "Head": response.log_head.hex()},
+        "LogWarning": response.log_warning,
         "StoreVerified": response.store_verified / SECOND or None,
         "StoreWarning": response.store_warning,
         "KeyFilesOnDataDisk": list(response.key_files_on_data_disk),

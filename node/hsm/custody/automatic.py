@@ -3,15 +3,17 @@
 Every HSM node writes its own series of backups, so no node has to be elected for the job. A restore merges the newest
 backup of each node (`officer/stored_backups.py`). A node that lags or has a wrong clock therefore can't cause other
 nodes' keys to be left out.
+
+The creation of a key waits for a backup that has it (`ahead_of`). Other changes wait for the next periodic round.
 """
 
 import errno
 import hashlib
 import math
 import os
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NoReturn
 from uuid import UUID
@@ -29,11 +31,9 @@ from keycluster.cluster.environment import (
     ObjectTooLarge,
 )
 from keycluster.cluster.types import SECOND
-from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import BackupState, SetBackupStore
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
-from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
 from keycluster.node.hsm.custody import backup_store
 from keycluster.node.hsm.custody.backup_store import DAY_S, HOUR_S, ListedBackup
 from keycluster.node.hsm.custody.coverage import BackupContents
@@ -41,8 +41,6 @@ from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS, last_backup
 from keycluster.node.hsm.custody.snapshots import SnapshotSource
 from keycluster.node.hsm.state.log import HsmLog, NotLogged
 from keycluster.node.hsm.state.log_files import LogEntry
-from keycluster.node.hsm.state.member_reports import reported_version
-from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.hsm_protocol.facts import content_of
@@ -52,23 +50,24 @@ SETTING: Final = BACKUP_RECORDS + b"store"
 """The name of the `OBJECT` record that holds the settings for automatic backups (`SetBackupStore`)."""
 POLL_S: Final = 2.0
 ROUND_S: Final = 20.0
-"""The interval between checks of the backup store, and the shortest between backups.
+"""The interval between checks of the backup store, and the shortest between backups that no creation awaits.
 
 It leaves time to repeat one failed attempt within a minute.
 """
 RETRY_S: Final = 5.0
 LATE_S: Final = 60.0
-FIRST_ROUND_S_MAX: Final = 2 * POLL_S
-"""The longest that a key's creation waits for the first backup after a start, if no other member has stored one."""
-FIRST_ROUND_CHECK_S: Final = 0.25
+CREATION_S_MAX: Final = 30.0
+"""The longest that the creation of a key waits for its backup."""
+PAUSE_S_MAX: Final = 1.0
+"""The longest pause between two backups that creations wait for."""
 CHORE_S_MAX: Final = 5.0
 """The time limit for each task that accompanies a periodic backup, apart from writing the backup itself."""
 NOT_YET: Final = "no backup has been stored yet"
 NOT_SHARED: Final = "the directory has no other member's backup, so it may be on this machine: mount a shared one"
 OTHER_USER: Final = "permission denied: all members need the numeric user id that owns the directory, and this has %d"
-FAILING_EVERYWHERE: Final = (
-    "nothing was created, because automatic backups work at no member: repair them (`keycluster hsm backup status` "
-    "shows the cause), or run `keycluster hsm backup off`"
+NOT_BACKED_UP: Final = (
+    "nothing was created, because this member can't store a backup: repair the automatic backups (`keycluster hsm "
+    "backup status` shows the cause), or run `keycluster hsm backup off`"
 )
 _FAILURES: Final = (ObjectStoreFailed, ObjectStoreUnfit, ObjectTaken, ConfigError, HsmRefusal, TokenError)
 
@@ -92,6 +91,15 @@ class _WrittenBackup:
     time_s: int
     written_at: float
     read_at: float = -math.inf
+    is_outdated: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class _Creation:
+    records: tuple[Fact, ...]
+    """The records that aren't stored yet."""
+    attempted: trio.Event = field(default_factory=trio.Event)
+    is_backed_up: bool = False
 
 
 @dataclass(slots=True)
@@ -108,6 +116,8 @@ class _Series:
     passed_at: float = -math.inf
     due_at: float = -math.inf
     pruned_at: float = -math.inf
+    interim: list[str] = field(default_factory=list)
+    """The names of the backups that were written for creations since the last periodic round."""
 
     @property
     def setting(self) -> SetBackupStore:
@@ -120,7 +130,6 @@ class AutomaticBackups:
     def __init__(
         self,
         state: ReplicatedState,
-        others: PeerConnections,
         snapshots: SnapshotSource,
         *,
         trouble: Callable[[], str],
@@ -134,12 +143,14 @@ class AutomaticBackups:
         """
         self.snapshots = snapshots
         self._state = state
-        self._others = others
         self._member_trouble = trouble
         self._log = hsm_log
         self._environment = environment
         self._open_store = open_store
         self._series = _Series(None)
+        self._writing = trio.Lock()
+        self._creations: list[_Creation] = []
+        self._has_creation = trio.Event()
 
     def status(self) -> BackupState:
         series = self._current()
@@ -154,27 +165,37 @@ class AutomaticBackups:
             decrypt_only_keys=len(self.snapshots.fresh.decrypt_only_keys()),
         )
 
-    async def require_working(self) -> None:
-        """Raises `HsmRefusal` if automatic backups are on, but work neither here nor at a member that this one reaches.
+    # The `BackupGate` interface.
 
-        Call it before creating anything permanent. Otherwise, during an outage of the store:
-          1. A client creates a key, and encrypts with it for days.
-          2. The cluster is lost, and with it a key that the officer expected in a backup within a minute.
-        """
-        until = trio.current_time() + FIRST_ROUND_S_MAX
-        while not await self._is_off_or_working():
-            if self._series.trouble != NOT_YET or trio.current_time() >= until:
-                raise HsmRefusal(HsmCode.BACKUPS_FAILING, FAILING_EVERYWHERE)
-            await trio.sleep(FIRST_ROUND_CHECK_S)
-
-    async def _is_off_or_working(self) -> bool:
+    def refuse_if_failing(self) -> None:
         series = self._current()
-        if not series.setting.place or not series.trouble:
-            return True
-        # An older member can't be asked, and its backups may work.
-        if any(reported_version(self._state, node) < hsm_features.BACKUP_GATE.since for node in self._others.reached):
-            return True
-        return any(each.has_automatic_backups for each in (await self._others.ask(ReadHealth(), Health)).values())
+        if series.setting.place and series.trouble not in ("", NOT_YET):
+            raise HsmRefusal(HsmCode.BACKUPS_FAILING, NOT_BACKED_UP)
+
+    @asynccontextmanager
+    async def ahead_of(self, *records: Fact) -> AsyncIterator[None]:
+        # Safety rule 2. Otherwise a client encrypts with a new key, and the cluster is lost before the next round.
+        # The backup comes first, because clients find a stored object even if its creation has failed:
+        #   1. A client creates a key, the store has just gone away, and the client gets an error.
+        #   2. It starts again, finds the key by its name, and encrypts with it for days.
+        self.refuse_if_failing()
+        creation = _Creation(records)
+        self._creations.append(creation)
+        try:
+            if self._current().setting.place:
+                self._has_creation.set()
+                with trio.move_on_after(CREATION_S_MAX):
+                    await creation.attempted.wait()
+                if not creation.is_backed_up:
+                    raise HsmRefusal(HsmCode.BACKUPS_FAILING, NOT_BACKED_UP)
+            else:
+                creation.attempted.set()
+            yield
+        finally:
+            # Until now every backup has had the records, since a restore reads only the newest.
+            self._creations.remove(creation)
+
+    # The background task.
 
     def _current(self) -> _Series:
         """Refreshes and returns the status of this HSM node's automatic backups.
@@ -193,7 +214,36 @@ class AutomaticBackups:
         return series
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        task_status.started()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._serve_creations)
+            nursery.start_soon(self._run_rounds)
+            task_status.started()
+
+    async def _serve_creations(self) -> None:
+        """Stores one backup for all creations that are waiting, and then one for those that have arrived meanwhile."""
+        while True:
+            self._has_creation = trio.Event()
+            if all(each.attempted.is_set() for each in self._creations):
+                await self._has_creation.wait()
+            began = trio.current_time()
+            with self._state.adoption_lock.connection():  # A backup must not outlast the state that it began with.
+                async with self._writing:
+                    await self._back_up_creations(self._current())
+            # A backup takes longer the more keys there are. A series of creations must leave time to use them.
+            await trio.sleep(min(trio.current_time() - began, PAUSE_S_MAX))
+
+    async def _back_up_creations(self, series: _Series) -> None:
+        waiting, before = [each for each in self._creations if not each.attempted.is_set()], series.last
+        if before is not None and any(each.records for each in waiting):
+            before.is_outdated = True
+        is_backed_up = not waiting or not series.setting.place or await self._back_up(series)
+        if series.last is not None and series.last is not before:
+            series.interim.append(series.last.name)
+        for creation in waiting:
+            creation.is_backed_up = is_backed_up
+            creation.attempted.set()
+
+    async def _run_rounds(self) -> None:
         while True:
             await trio.sleep(POLL_S)
             series = self._current()
@@ -212,6 +262,24 @@ class AutomaticBackups:
         # Only the first member generates, even in a partition: two materials for each key could overflow the tokens.
         if all(self._state.me.node < node for node in self._state.others()):
             await self.snapshots.fresh.generate(seconds_max=CHORE_S_MAX)
+        async with self._writing:
+            if not await self._back_up(series):
+                return
+            # Each backup is whole, so a burst of creations would otherwise leave the square of its size.
+            # The last one stays, because a restore may be reading it.
+            surplus, series.interim = series.interim[:-1], []
+        assert series.store is not None
+        with trio.move_on_after(ROUND_S / 2), suppress(ObjectStoreFailed):  # `_prune` warns of failed deletions.
+            for name in surplus:
+                await series.store.remove(name)
+        if began - series.pruned_at >= HOUR_S and series is self._current():
+            with trio.move_on_after(CHORE_S_MAX):
+                series.warning = await self._prune(series.store, series.setting.keep_days)
+                series.pruned_at = began
+
+    async def _back_up(self, series: _Series) -> bool:
+        """Writes a backup unless the last one is current, and checks it. Returns whether the check has passed."""
+        began = trio.current_time()
         try:
             place = backup_store.parse_store(series.setting.place)
             store = series.store = series.store or self._open_store(place, self._environment)
@@ -229,16 +297,15 @@ class AutomaticBackups:
                 log.warning("automatic backups fail", place=series.setting.place, reason=trouble)
                 series.due_at = trio.current_time() + RETRY_S
             series.trouble = trouble or type(error).__name__
-            return
+            return False
         series.trouble, series.passed_at, series.verified_s = "", began, last.time_s
         self.snapshots.coverage.stored = last.contents
-        if began - series.pruned_at >= HOUR_S and series is self._current():
-            with trio.move_on_after(CHORE_S_MAX):
-                series.warning = await self._prune(store, series.setting.keep_days)
-                series.pruned_at = began
+        return True
 
     def _is_outdated(self, last: _WrittenBackup) -> bool:
         records = self._state.store
+        if last.is_outdated:
+            return True
         if any(self.snapshots.coverage.needs_backup(record) for _, record in records.after(last.place)):
             return True
         last.place = records.last_place
@@ -248,8 +315,8 @@ class AutomaticBackups:
     async def _write(self, store: ObjectStore, last: _WrittenBackup | None) -> _WrittenBackup:
         state, node = self._state, self._state.me.node
         earlier = (last and await self._list(store, node, start=last.name)) or await self._list(store, node)
-        place = state.store.last_place
-        snapshot = await self.snapshots.take(id_prefix=backup_store.id_prefix(state.chain.generation, earlier))
+        place, pending = state.store.last_place, [record for each in self._creations for record in each.records]
+        snapshot = await self.snapshots.take(pending, id_prefix=backup_store.id_prefix(state.chain.generation, earlier))
         name, time, parts = backup_store.name_of(snapshot.header), snapshot.header.created_at, []
         for part in snapshot.parts:
             parts.append(part)
@@ -260,7 +327,11 @@ class AutomaticBackups:
         with suppress(NotLogged):  # A full disk must not prevent a backup.
             await self._log.kept()
         digest = hashlib.sha256(content).digest()
-        return _WrittenBackup(name, len(content), digest, snapshot.contents, place, time // SECOND, trio.current_time())
+        now = trio.current_time()
+        # A pending record's creation may still fail, and a restore shouldn't bring that object back.
+        return _WrittenBackup(
+            name, len(content), digest, snapshot.contents, place, time // SECOND, now, is_outdated=bool(pending)
+        )
 
     async def _is_intact(self, store: ObjectStore, last: _WrittenBackup) -> bool:
         """Whether this member's latest automatic backup, `last`, is still in the store and undamaged.

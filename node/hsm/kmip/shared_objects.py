@@ -9,7 +9,7 @@ Revoke and Destroy take effect locally even without a second AZ, but report succ
 them (`state/durability.py`).
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -25,6 +25,7 @@ from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import ManagedObject, marks
 from keycluster.node.hsm.kmip.spec import ResultReason, Tag
 from keycluster.node.hsm.kmip.ttlv import boolean, date
+from keycluster.node.hsm.state.backup_gate import BackupGate
 from keycluster.node.hsm.state.durability import require_durable
 from keycluster.node.hsm.state.member_reports import write_report
 from keycluster.node.hsm.state.peer_connections import PeerConnections
@@ -64,12 +65,10 @@ class _PendingRevocation(NamedTuple):
 class SharedObjects:
     """The replicated KMIP objects and their search index. Use it only on the event loop."""
 
-    def __init__(
-        self, sharing: ReplicatedState, others: PeerConnections, *, require_backups: Callable[[], Awaitable[None]]
-    ) -> None:
+    def __init__(self, sharing: ReplicatedState, others: PeerConnections, *, backups: BackupGate) -> None:
         self._sharing = sharing
         self._others = others
-        self._require_backups = require_backups
+        self._backups = backups
         self._place = 0
         """The sequence number, in `RecordStore`, of the last record that has been indexed."""
         self._uids: dict[str, dict[str, None]] = {}
@@ -164,23 +163,26 @@ class SharedObjects:
         """Stores new KMIP objects, copies them to another AZ in one message, and then makes them visible to clients.
 
         An object that an earlier attempt has already stored isn't written again, but is still copied. Raises
-        `KmipRefusal` if an object is too large, and `HsmRefusal` if no second AZ is available.
+        `KmipRefusal` if an object is too large, and `HsmRefusal` if no second AZ is available or the backup fails.
         """
+        sharing, uids = self._sharing, [each.uid for each in objects]
         new = {_name(each.uid): _encode(each) for each in objects if not each.version}
         if new:
-            await self._require_backups()
             await self.probe()
-        for name, content in new.items():
-            await self._sharing.say_withheld(name, content)
-        uids = [each.uid for each in objects]
-        facts = [fact for uid in uids if (fact := self._sharing.store.get(FactKind.OBJECT, _name(uid))) is not None]
-        self._unacknowledged.update(uids)
-        elsewhere = self._in_other_azs()
-        if not await self._tell(facts, elsewhere):
-            raise _too_few_copies()
-        await self._sharing.release(facts)
+        pending = [sharing.sign(FactKind.OBJECT, name, content) for name, content in new.items()]
+        async with self._backups.ahead_of(*pending, *self._stored(uids)):
+            for name, content in new.items():
+                await sharing.say_withheld(name, content)
+            facts, elsewhere = self._stored(uids), self._in_other_azs()
+            self._unacknowledged.update(uids)
+            if not await self._tell(facts, elsewhere):
+                raise _too_few_copies()
+            await sharing.release(facts)
         await self._tell(facts, self._sharing.others().keys() - elsewhere)
         self._unacknowledged.difference_update(uids)
+
+    def _stored(self, uids: Iterable[str]) -> list[Fact]:
+        return [fact for uid in uids if (fact := self._sharing.store.get(FactKind.OBJECT, _name(uid))) is not None]
 
     async def forget(self, kept: ManagedObject) -> None:
         """Replaces the object with a tombstone that has only its identifier."""

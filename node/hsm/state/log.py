@@ -3,8 +3,7 @@
 Writes use group commit: entries that arrive while the disk is busy share the next sync. While the disk fails or hangs,
 no result is released, and the entries are retried in a new file until the write succeeds.
 
-When the log exceeds its size limit, the oldest files are deleted. The hash chain that links the entries
-(`log_files.py`) isn't restarted by such a deletion.
+`log_retention.py` deletes old files. The hash chain that links the entries (`log_files.py`) isn't restarted by that.
 """
 
 from collections import Counter
@@ -56,18 +55,17 @@ class _Batch:
 class HsmLog:
     """Appends entries to an HSM node's audit log. Nothing else writes to the log's files."""
 
-    def __init__(self, folder: Path, *, disk: Disk, bytes_max: int, file_bytes_max: int = FILE_BYTES_MAX) -> None:
+    def __init__(self, folder: Path, *, disk: Disk, file_bytes_max: int = FILE_BYTES_MAX) -> None:
         self._folder = folder
         self._disk = disk
-        self._bytes_max = bytes_max
-        self._file_bytes_max = min(file_bytes_max, bytes_max)
+        self._file_bytes_max = file_bytes_max
         self._number, self._offset = 1, 0
-        self._sizes: dict[int, int] = {}
-        """Sizes of the closed files, by file number."""
         self._batch = _Batch()
         self._under_way: tuple[_Batch, float] | None = None
         self._comes = trio.Event()
         self.head = BEGINNING
+        self.head_file = 0
+        """The number of the file with the last frame. Earlier files never change."""
         self.entries = 0
         self.counts: Counter[tuple[str, ...]] = Counter()
         """The number of entries since startup, by operation and outcome."""
@@ -122,12 +120,12 @@ class HsmLog:
     def _begin(self) -> None:
         """Finds the end of the hash chain in the files of earlier runs, and starts a new file."""
         self._disk.make_folder(self._folder)
-        numbers = self._numbers()
-        self._sizes = {number: self._disk.size(self._folder / file_name(number)) for number in numbers}
+        numbers = self.numbers()
         self._number = numbers[-1] + 1 if numbers else 1
-        last = next(filter(None, map(self._last_frame, reversed(numbers))), None)
-        if last is not None:
-            self.head, self.entries = last.hash, last.sequence + len(last.entries)
+        for number in reversed(numbers):
+            if (last := self._last_frame(number)) is not None:
+                self.head, self.head_file, self.entries = last.hash, number, last.sequence + len(last.entries)
+                return
 
     def _last_frame(self, number: int) -> LogFrame | None:
         last = None
@@ -144,6 +142,7 @@ class HsmLog:
             await trio.sleep(AGAIN_S)
         self._under_way = None
         self.head = frame[-len(self.head) :]
+        self.head_file = self._number
         self.entries += len(batch.entries)
         batch.judge(is_kept=True)
 
@@ -154,7 +153,6 @@ class HsmLog:
         try:
             await self._disk.run(partial(self._disk.append, path, self._offset, frame))
             self._offset += len(frame)
-            await self._make_room()
         except OSError as error:
             self._report(f"the log can't be written: {error.strerror or type(error).__name__}")
             self._begin_file()  # The current file's contents are now unknown.
@@ -163,14 +161,7 @@ class HsmLog:
         return True
 
     def _begin_file(self) -> None:
-        self._sizes[self._number] = self._offset
         self._number, self._offset = self._number + 1, 0
-
-    async def _make_room(self) -> None:
-        while self._sizes and sum(self._sizes.values()) + self._offset > self._bytes_max:
-            oldest = min(self._sizes)
-            await self._disk.run(partial(self._disk.remove, self._folder / file_name(oldest)))
-            del self._sizes[oldest]
 
     async def _watch(self) -> None:
         """Watchdog: fails the waiting requests when a write hangs."""
@@ -189,7 +180,7 @@ class HsmLog:
     # Reading.
 
     def _read(self, name: str, offset: int) -> tuple[str, bytes, str, int]:
-        numbers = self._numbers()
+        numbers = self.numbers()
         number = parse_file_name(name) if name else (numbers[0] if numbers else None)
         if number is None:
             return name, b"", name, offset
@@ -200,5 +191,6 @@ class HsmLog:
             return file_name(number), content, file_name(number), offset + len(content)
         return self._read(file_name(later[0]), 0)
 
-    def _numbers(self) -> list[int]:
+    def numbers(self) -> list[int]:
+        """Lists the log's files. Blocking."""
         return [number for name in self._disk.list(self._folder) if (number := parse_file_name(name)) is not None]

@@ -120,8 +120,7 @@ class LogChecker:
         self.entries = 0
         """The number of the next entry."""
         self.first: int | None = None
-        """Number of the oldest remaining entry. If it isn't 0, older entries were deleted to stay within the size
-        limit."""
+        """Number of the oldest remaining entry. If it isn't 0, retention has deleted older entries."""
 
     def take(self, name: str, content: bytes) -> Iterator[LogEntry]:
         """Verifies the log's next file and yields its entries. Raises `LogDamaged`."""

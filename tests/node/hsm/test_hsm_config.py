@@ -49,8 +49,20 @@ def test_a_file_says_what_the_node_is() -> None:
         uses_per_second=500,
     )
     assert parse(write_hsm_config(config)) == config
-    software = replace(config, token=TokenConfig(TokenKind.SOFTWARE, "a"), kmip=config.link, cut_off_seconds=60)
+    software = replace(
+        config,
+        token=TokenConfig(TokenKind.SOFTWARE, "a"),
+        kmip=config.link,
+        cut_off_seconds=60,
+        log_days=7,
+        log_bytes=1 << 30,
+    )
     assert parse(write_hsm_config(software)) == software
+
+
+def test_the_log_limit_that_earlier_releases_wrote_by_themselves_limits_nothing() -> None:
+    assert parse(f"{GOOD}log_bytes = 4294967296").log_bytes is None
+    assert "log_" not in write_hsm_config(parse(GOOD))
 
 
 @pytest.mark.parametrize(
@@ -67,6 +79,7 @@ def test_a_file_says_what_the_node_is() -> None:
         ('advertised = "hsm-a.example.com:7400"', "", "an address at which others can reach"),
         ("uses_per_second = 500", "uses_per_second = 0", "1 to 10000000"),
         ("uses_per_second = 500", "log_bytes = 5", "1048576 to"),
+        ("uses_per_second = 500", "log_days = 0", "log_days: must be 1 to"),
         ("uses_per_second = 500", "cut_off_seconds = 5", "must be 0, or 10 to"),
         ('kind = "pkcs11"', f'kind = "pkcs11"\nlabel = "{"x" * 33}"', "1 to 32 bytes"),
     ],

@@ -21,7 +21,7 @@ from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.paths import TESTS
 
 TOO_OLD = OLDEST_LINK_VERSION - 1
-ADVICE = r"hsm-[ab] runs a release before 0\.6\.0: stop all members, install this release on each"
+ADVICE = r"hsm-[ab] runs a release before 0\.7\.0: stop all members, install this release on each"
 COMPARISON = re.compile(
     r"(link_version|session\.version|reported_version\(.*\)) *(<|>|==|!=)|_LINK_VERSION *[<>]|[<>]=? *\w+_LINK_VERSION"
 )

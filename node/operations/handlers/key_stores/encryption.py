@@ -1,6 +1,7 @@
 """Builds the HSM requests of data-plane operations on keys in custom key stores.
 
 Each function returns a `KeyStoreRequest`, and passes the HSM's result to `then`: a blob, a plaintext or random bytes.
+A blob or plaintext comes with the id of the material that the HSM used: the region stores none of a key's later ones.
 The calling handler has checked permissions, and the states of the key and the store.
 """
 
@@ -20,25 +21,29 @@ from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
 
 
-def encrypt_in_store(key: CachedKey, plaintext: bytes, context: bytes, then: Callable[[bytes], Any]) -> KeyStoreRequest:
+def encrypt_in_store(
+    key: CachedKey, plaintext: bytes, context: bytes, then: Callable[[bytes, bytes], Any]
+) -> KeyStoreRequest:
     """Encrypts with the key in its HSMs. `context` is the canonical encryption context."""
-    header = key.store_header
+    header, name = key.store_header, key.record.current.id
 
     def with_blob(responses: Sequence[HsmMessage]) -> Any:
-        return then(store_blob(header, _content(responses)))
+        result = _content(responses)
+        return then(store_blob(header, result.content), result.material or name)
 
-    return KeyStoreRequest(key.store, (Encrypt(key.record.current.id, plaintext, header + context),), with_blob)
+    return KeyStoreRequest(key.store, (Encrypt(name, plaintext, header + context),), with_blob)
 
 
 def decrypt_in_store(
-    key: CachedKey, blob: Blob | StoreBlob, context: bytes, then: Callable[[bytes], Any]
+    key: CachedKey, blob: Blob | StoreBlob, context: bytes, then: Callable[[bytes, bytes], Any]
 ) -> KeyStoreRequest:
     """Decrypts a blob that names the key. Raises InvalidCiphertextException if the key can't have produced it."""
     if isinstance(blob, Blob) or key.record.backing_key(blob.backing_key_id) is None:
         raise InvalidCiphertextException
 
     def with_plaintext(responses: Sequence[HsmMessage]) -> Any:
-        return then(_content(responses))
+        result = _content(responses)
+        return then(result.content, result.material or blob.backing_key_id)
 
     return KeyStoreRequest(
         key.store, (Decrypt(blob.backing_key_id, blob.sealed, blob.header + context),), with_plaintext
@@ -56,11 +61,11 @@ def random_from_store(call: Invocation, store_id: str, count: int, then: Callabl
         )
 
     def with_bytes(responses: Sequence[HsmMessage]) -> Any:
-        return then(_content(responses))
+        return then(_content(responses).content)
 
     return KeyStoreRequest(store_id, (GenerateRandom(count),), with_bytes)
 
 
-def _content(responses: Sequence[HsmMessage]) -> bytes:
-    """Returns the content of the only HSM response, whose type the HSM link has already checked."""
-    return cast(Content, responses[0]).content
+def _content(responses: Sequence[HsmMessage]) -> Content:
+    """Returns the only HSM response, whose type the HSM link has already checked."""
+    return cast(Content, responses[0])

@@ -92,7 +92,7 @@ def encrypt(call: Invocation, request: EncryptRequest) -> EncryptResponse | KeyS
         return EncryptResponse(ciphertext_blob=ciphertext, key_id=key.arn, encryption_algorithm=algorithm)
     if key.store:
         end_dry_run(request.dry_run)
-        return encrypt_in_store(key, request.plaintext, encryption_context, partial(_encrypted, key))
+        return encrypt_in_store(key, request.plaintext, encryption_context, partial(_encrypted_in_store, call, key))
     backing = key.current
     end_dry_run(request.dry_run)
     return _encrypted(
@@ -102,6 +102,11 @@ def encrypt(call: Invocation, request: EncryptRequest) -> EncryptResponse | KeyS
 
 def _encrypted(key: CachedKey, blob: bytes) -> EncryptResponse:
     return EncryptResponse(ciphertext_blob=blob, key_id=key.arn, encryption_algorithm=SYMMETRIC_DEFAULT)
+
+
+def _encrypted_in_store(call: Invocation, key: CachedKey, blob: bytes, material: bytes) -> EncryptResponse:
+    call.details.material = material
+    return _encrypted(key, blob)
 
 
 def decrypt(call: Invocation, request: DecryptRequest) -> DecryptResponse | KeyStoreRequest:
@@ -119,17 +124,17 @@ def decrypt(call: Invocation, request: DecryptRequest) -> DecryptResponse | KeyS
         end_dry_run(request.dry_run)
         return DecryptResponse(key_id=key.arn, plaintext=plaintext, encryption_algorithm=algorithm)
     if key.store:
-        return decrypt_in_store(key, blob, encryption_context, partial(_decrypted, request, key, blob))
-    return _decrypted(request, key, blob, _open(call, key, blob, encryption_context))
+        return decrypt_in_store(key, blob, encryption_context, partial(_decrypted, request, key))
+    return _decrypted(request, key, _open(call, key, blob, encryption_context), blob.backing_key_id)
 
 
-def _decrypted(request: DecryptRequest, key: CachedKey, blob: Blob | StoreBlob, plaintext: bytes) -> DecryptResponse:
+def _decrypted(request: DecryptRequest, key: CachedKey, plaintext: bytes, material: bytes) -> DecryptResponse:
     end_dry_run(request.dry_run)
     return DecryptResponse(
         key_id=key.arn,
         plaintext=plaintext,
         encryption_algorithm=SYMMETRIC_DEFAULT,
-        key_material_id=key_material_id(blob.key_id, blob.backing_key_id),
+        key_material_id=key_material_id(key.record.key_id, material),
     )
 
 
@@ -149,21 +154,22 @@ def re_encrypt(call: Invocation, request: ReEncryptRequest) -> ReEncryptResponse
     algorithm = _check_usable(call, source, request.source_encryption_algorithm, request.source_encryption_context)
     destination, backing = _destination(call, request)
 
-    def encrypt_again(plaintext: bytes) -> ReEncryptResponse | KeyStoreRequest:
+    def encrypt_again(plaintext: bytes, old_material: bytes) -> ReEncryptResponse | KeyStoreRequest:
+        respond = partial(_re_encrypted, request, source, destination, old_material=old_material)
         if destination.record.public_key:
             wanted = request.destination_encryption_algorithm or ""
-            return respond(rsa_encryption.encrypt(call, destination, wanted, plaintext, dry_run=request.dry_run))
+            return respond(rsa_encryption.encrypt(call, destination, wanted, plaintext, dry_run=request.dry_run), b"")
         end_dry_run(request.dry_run)
         if backing is None:
             return encrypt_in_store(destination, plaintext, destination_context, respond)
-        return respond(backing.encrypt(plaintext, destination_context, call.node.entropy.random_bytes(RANDOM_BYTES)))
+        new_blob = backing.encrypt(plaintext, destination_context, call.node.entropy.random_bytes(RANDOM_BYTES))
+        return respond(new_blob, backing.backing_key_id)
 
-    respond = partial(_re_encrypted, request, source, blob, destination)
     if blob is None:
-        return encrypt_again(_open_bare(call, source, algorithm, ciphertext))
+        return encrypt_again(_open_bare(call, source, algorithm, ciphertext), b"")
     if source.store:
         return decrypt_in_store(source, blob, source_context, encrypt_again)
-    return encrypt_again(_open(call, source, blob, source_context))
+    return encrypt_again(_open(call, source, blob, source_context), blob.backing_key_id)
 
 
 def _precompile(call: Invocation, request: ReEncryptRequest) -> None:
@@ -183,27 +189,30 @@ def _precompile(call: Invocation, request: ReEncryptRequest) -> None:
 def _re_encrypted(
     request: ReEncryptRequest,
     source: CachedKey,
-    old_blob: Blob | StoreBlob | None,
     destination: CachedKey,
     new_blob: bytes,
+    new_material: bytes,
+    *,
+    old_material: bytes,
 ) -> ReEncryptResponse:
+    """An RSA key's material is empty, because AWS names none."""
     return ReEncryptResponse(
         ciphertext_blob=new_blob,
         source_key_id=source.arn,
         key_id=destination.arn,
         source_encryption_algorithm=request.source_encryption_algorithm or SYMMETRIC_DEFAULT,
         destination_encryption_algorithm=request.destination_encryption_algorithm or SYMMETRIC_DEFAULT,
-        source_key_material_id=None if old_blob is None else key_material_id(old_blob.key_id, old_blob.backing_key_id),
-        destination_key_material_id=None if destination.record.public_key else _current_material(destination),
+        source_key_material_id=_material_id(source, old_material) if old_material else None,
+        destination_key_material_id=_material_id(destination, new_material) if new_material else None,
     )
 
 
 def generate_data_key(call: Invocation, request: GenerateDataKeyRequest) -> GenerateDataKeyResponse | KeyStoreRequest:
     check_recipient(request.recipient)
 
-    def respond(key: CachedKey, data_key: bytes, blob: bytes) -> GenerateDataKeyResponse:
+    def respond(key: CachedKey, data_key: bytes, blob: bytes, material: bytes) -> GenerateDataKeyResponse:
         return GenerateDataKeyResponse(
-            ciphertext_blob=blob, plaintext=data_key, key_id=key.arn, key_material_id=_current_material(key)
+            ciphertext_blob=blob, plaintext=data_key, key_id=key.arn, key_material_id=_material_id(key, material)
         )
 
     return _new_data_key(call, request, respond)
@@ -212,9 +221,11 @@ def generate_data_key(call: Invocation, request: GenerateDataKeyRequest) -> Gene
 def generate_data_key_without_plaintext(
     call: Invocation, request: GenerateDataKeyWithoutPlaintextRequest
 ) -> GenerateDataKeyWithoutPlaintextResponse | KeyStoreRequest:
-    def respond(key: CachedKey, _data_key: bytes, blob: bytes) -> GenerateDataKeyWithoutPlaintextResponse:
+    def respond(
+        key: CachedKey, _data_key: bytes, blob: bytes, material: bytes
+    ) -> GenerateDataKeyWithoutPlaintextResponse:
         return GenerateDataKeyWithoutPlaintextResponse(
-            ciphertext_blob=blob, key_id=key.arn, key_material_id=_current_material(key)
+            ciphertext_blob=blob, key_id=key.arn, key_material_id=_material_id(key, material)
         )
 
     return _new_data_key(call, request, respond)
@@ -230,7 +241,7 @@ def generate_data_key_pair(call: Invocation, request: GenerateDataKeyPairRequest
             public_key=public_key,
             key_id=key.arn,
             key_pair_spec=request.key_pair_spec,
-            key_material_id=_current_material(key),
+            key_material_id=_material_id(key, key.record.current.id),
         )
 
     return _new_data_key_pair(call, request, respond)
@@ -247,7 +258,7 @@ def generate_data_key_pair_without_plaintext(
             public_key=public_key,
             key_id=key.arn,
             key_pair_spec=request.key_pair_spec,
-            key_material_id=_current_material(key),
+            key_material_id=_material_id(key, key.record.current.id),
         )
 
     return _new_data_key_pair(call, request, respond)
@@ -271,9 +282,9 @@ def _random_bytes(plaintext: bytes) -> GenerateRandomResponse:
 def _new_data_key[T](
     call: Invocation,
     request: GenerateDataKeyRequest | GenerateDataKeyWithoutPlaintextRequest,
-    respond: Callable[[CachedKey, bytes, bytes], T],
+    respond: Callable[[CachedKey, bytes, bytes, bytes], T],
 ) -> T | KeyStoreRequest:
-    """Generates a data key. `respond` receives the KMS key that encrypted it, the data key, and its ciphertext blob."""
+    """Generates a data key. `respond` receives the KMS key, the data key, its blob, and the material that was used."""
     size = _data_key_bytes(request.key_spec, request.number_of_bytes)
     encryption_context = _canonical(request.encryption_context)
     key = call.resolve(request.key_id)
@@ -284,7 +295,7 @@ def _new_data_key[T](
     if backing is None:
         return encrypt_in_store(key, data_key, encryption_context, partial(respond, key, data_key))
     blob = backing.encrypt(data_key, encryption_context, call.node.entropy.random_bytes(RANDOM_BYTES))
-    return respond(key, data_key, blob)
+    return respond(key, data_key, blob, backing.backing_key_id)
 
 
 def _new_data_key_pair[T](
@@ -307,8 +318,8 @@ def _new_data_key_pair[T](
     return respond(key, private.der, public_key, blob)
 
 
-def _current_material(key: CachedKey) -> str:
-    return key_material_id(key.record.key_id, key.record.current.id)
+def _material_id(key: CachedKey, material: bytes) -> str:
+    return key_material_id(key.record.key_id, material)
 
 
 def _data_key_bytes(key_spec: str | None, number_of_bytes: int | None) -> int:

@@ -8,7 +8,6 @@ from msgspec import msgpack
 
 from keycluster.cluster.crypto.approvals import ApprovalFailed
 from keycluster.cluster.environment import ObjectStoreFailed
-from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import (
     Content,
     Decrypt,
@@ -32,8 +31,8 @@ from keycluster.node.hsm.kmip.spec import KeyPairAlgorithm, Operation, Tag
 from keycluster.node.hsm.kmip.ttlv import enumeration, integer, structure
 from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup, set_backup_store
 from keycluster.node.hsm.officer.stored_backups import merge_backups, newest_backups
-from keycluster.node.hsm.state import member_reports
 from keycluster.node.hsm.token.interface import Use
+from keycluster.node.hsm_protocol.facts import is_kmip_object, without_session_keys
 from keycluster.node.object_stores.directory_archive import DirectoryArchive, open_archive
 from tests.support.node.hsm.applications import application_cluster, code_of
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
@@ -73,12 +72,15 @@ class BackedUp:
             return await link.ask(request, response)
 
     async def restorable(self, *members):
+        return {record.name[:16] for record in await self.restorable_records(*members) if record.kind is FactKind.KEY}
+
+    async def restorable_records(self, *members):
         found = await newest_backups(self.store, members=members)
         contents = {id(each.file): each.content for each in found}
         merged, _ = merge_backups(
             found, lambda file: opened_backup(self.hsm, contents[id(file)]), are_chosen=bool(members)
         )
-        return {record.name[:16] for record in merged.records if record.kind is FactKind.KEY}
+        return merged.records
 
 
 @asynccontextmanager
@@ -157,53 +159,142 @@ async def test_a_store_that_would_not_restore_does_not_count(tmp_path, monkeypat
         assert all(fault in trouble for trouble in site.reported("trouble"))
 
 
-@pytest.mark.virtual_time
-@pytest.mark.parametrize("way_out", ["one member works", "off", "an older member"])
-async def test_no_permanent_key_is_created_while_backups_work_at_no_member(tmp_path, monkeypatch, way_out):
-    async with application_cluster(tmp_path) as cluster:
-        hsm, site, user = cluster.hsm, BackedUp(cluster.hsm, tmp_path), await cluster.user("web")
-        first, second = hsm.running.values()
-        await set_recovery_key(hsm.officer, hsm)
-        assert await site.enable()
-        await site.ask(MakeKey(KEY))
-        uid = named((await call(first, *create())).payload[-1].value)
-        for node in (first, second):
-            monkeypatch.setattr(node.backups._series.store, "names", refuse)
-        await trio.sleep(MINUTE_S)
+class Creations:
+    """The ways to create a permanent key or object. Each begins at the first member."""
 
-        session = Attributes("session", b"s", msgpack.encode(Extra(is_session_key=True)))
-        key = await user.generate_key(KeyType.P256, Usage.SIGN, session)
+    def __init__(self, site, user, uid, session_key):
+        self.site, self.node = site, site.hsm.running[0]
         curve = attribute("Cryptographic Algorithm", enumeration(0, KeyPairAlgorithm.EC))
         pair = structure(Tag.COMMON_TEMPLATE_ATTRIBUTE, curve, attribute("Cryptographic Length", integer(0, 256)))
-        creations = (
-            lambda: site.ask(MakeKey(OTHER)),
-            lambda: user.generate_key(KeyType.P256, Usage.SIGN, Attributes("new", b"n")),
-            lambda: user.store_certificate(hsm.tenant_ca, Attributes("ca", b"c")),
-            lambda: user.set_attributes(key.name, Attributes("kept", b"k")),
-        )
-        kmip_creations = create(), (Operation.CREATE_KEY_PAIR, [pair]), (Operation.REKEY, [uid])
-        before = first.backups.status().keys_without_backup
-        for creation in creations:
+        self.each = {
+            "key store": lambda: site.ask(MakeKey(OTHER)),
+            "application": lambda: user.generate_key(KeyType.P256, Usage.SIGN, Attributes("new", b"n")),
+            "certificate": lambda: user.store_certificate(site.hsm.tenant_ca, Attributes("ca", b"c")),
+            "kept session key": lambda: user.set_attributes(session_key.name, Attributes("kept", b"k")),
+            "KMIP key": lambda: self.kmip(*create()),
+            "KMIP pair": lambda: self.kmip(Operation.CREATE_KEY_PAIR, [pair]),
+            "KMIP rekey": lambda: self.kmip(Operation.REKEY, [uid]),
+        }
+
+    async def kmip(self, *request):
+        if refusal := (await call(self.node, *request)).refusal:
+            raise HsmRefusal(HsmCode(refusal.outcome), str(refusal))
+
+    def stored(self):
+        return permanent([record for _, record in self.node.sharing.store.after(0)])
+
+
+def permanent(records):
+    """The keys and objects among the records. An application's object exists once it has attributes."""
+    return {
+        (record.kind, record.name)
+        for record in without_session_keys(records)
+        if record.kind in (FactKind.KEY, FactKind.OBJECT_ATTRIBUTES) or is_kmip_object(record)
+    }
+
+
+@asynccontextmanager
+async def creations(directory):
+    async with application_cluster(directory) as cluster:
+        site = BackedUp(cluster.hsm, directory)
+        user = await cluster.user("web", places=[0])
+        await set_recovery_key(site.hsm.officer, site.hsm)
+        assert await site.enable()
+        await site.ask(MakeKey(KEY))
+        uid = named((await call(site.hsm.running[0], *create())).payload[-1].value)
+        session = Attributes("session", b"s", msgpack.encode(Extra(is_session_key=True)))
+        yield Creations(site, user, uid, await user.generate_key(KeyType.P256, Usage.SIGN, session))
+
+
+@pytest.mark.virtual_time
+async def test_a_backup_has_each_new_key_before_a_client_can_use_it(tmp_path):
+    async with creations(tmp_path) as made:
+        for name, creation in made.each.items():
+            before = made.stored()
+            await creation()
+            assert before < made.stored() <= permanent(await made.site.restorable_records()), name
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("name", ["application", "kept session key", "KMIP pair"])
+async def test_a_backup_that_preceded_an_objects_record_restores_the_object(tmp_path, name):
+    async with creations(tmp_path) as made:
+        await made.each[name]()
+        hsm, stored, keys = made.site.hsm, made.stored(), await made.node.token.application_keys()
+        [newest] = await newest_backups(made.site.store, members=["hsm-a"])
+        await lose_and_restore(hsm, newest.content)
+        assert stored <= permanent([record for _, record in hsm.running[0].sharing.store.after(0)])
+        assert len(await hsm.running[0].token.application_keys()) == len(keys) - (name != "kept session key")
+
+
+@pytest.mark.virtual_time
+async def test_the_first_creation_of_an_outage_leaves_nothing_that_a_client_could_find(tmp_path, monkeypatch):
+    async with creations(tmp_path) as made:
+        for name, creation in made.each.items():
+            before = made.stored()
+            with monkeypatch.context() as patch:
+                patch.setattr(DirectoryArchive, "create", refuse)
+                assert await code_of(creation()) is HsmCode.BACKUPS_FAILING, name
+            # A region creates no KMS key for material that it was refused.
+            assert made.stored() == before or name == "key store", name
+            await trio.sleep(2 * automatic.ROUND_S)
+
+
+@pytest.mark.virtual_time
+async def test_a_creation_does_not_wait_for_ever_for_a_store_that_hangs(tmp_path, monkeypatch):
+    async with creations(tmp_path) as made:
+        before = made.stored()
+        monkeypatch.setattr(DirectoryArchive, "create", hang)
+        for name in ("KMIP key", "application"):
+            assert await code_of(made.each[name]()) is HsmCode.BACKUPS_FAILING
+        assert made.stored() == before
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("way_out", ["repair", "off"])
+async def test_while_backups_fail_nothing_is_created_but_existing_keys_work(tmp_path, monkeypatch, way_out):
+    async with creations(tmp_path) as made:
+        site, before = made.site, made.stored()
+        monkeypatch.setattr(DirectoryArchive, "names", refuse)
+        await trio.sleep(MINUTE_S)
+        for creation in made.each.values():
             with pytest.raises(HsmRefusal, match="hsm backup off"):
                 await creation()
-        for creation in kmip_creations:
-            assert "hsm backup off" in str((await call(first, *creation)).refusal)
-        assert first.backups.status().keys_without_backup == before
-        await site.ask(MakeKey(KEY))  # The retry of a creation that has succeeded.
+        assert made.stored() == before
         await site.ask(Encrypt(KEY, b"data", b""), Content)
 
         if way_out == "off":
-            await send(hsm.officer, SetBackupStore(""))
-        elif way_out == "an older member":
-            monkeypatch.setattr(member_reports, "HSM_LINK_VERSION", hsm_features.BACKUP_GATE.since - 1)
-            await second.others.tell([await member_reports.write_report(second.sharing)])
+            await send(site.hsm.officer, SetBackupStore(""))
         else:
-            second.backups._series.store = None
+            monkeypatch.undo()
             await trio.sleep(MINUTE_S)
-        for creation in creations:
+        for creation in made.each.values():
             await creation()
-        for creation in kmip_creations:
-            assert (await call(first, *creation)).refusal is None
+
+
+@pytest.mark.virtual_time
+async def test_clients_create_at_another_member_if_the_backups_of_one_fail(tmp_path, monkeypatch):
+    async with creations(tmp_path) as made:
+        monkeypatch.setattr(made.node.backups._series.store, "create", refuse)
+        assert await code_of(made.site.ask(MakeKey(OTHER))) is HsmCode.BACKUPS_FAILING
+        await made.site.ask(MakeKey(OTHER), place=1)
+        assert OTHER in await made.site.restorable()
+        await made.each["application"]()
+        assert made.stored() <= permanent(await made.site.restorable_records())
+
+
+@pytest.mark.virtual_time
+async def test_a_burst_of_creations_shares_backups_and_leaves_few(tmp_path):
+    async with backed_up(tmp_path) as site:
+        before, keys = len(await site.names()), [bytes([number]) * 16 for number in range(1, 41)]
+        async with site.hsm.link(0, identity=site.hsm.new_client("region")) as link:
+            assert {type(each) for each in await link.ask_all([MakeKey(key) for key in keys[:20]])} == {KeyMade}
+            assert len(await site.names()) < before + 10
+            for key in keys[20:]:
+                await link.ask(MakeKey(key), KeyMade)
+        await trio.sleep(MINUTE_S)
+        assert len(await site.names()) <= before + 5
+        assert await site.restorable() == {KEY, *keys}
 
 
 @pytest.mark.virtual_time
@@ -213,7 +304,7 @@ async def test_session_keys_cause_no_backup(tmp_path):
         assert await code_of(site.enable()) is HsmCode.NOT_ENABLED
         await set_recovery_key(cluster.hsm.officer, cluster.hsm)
         assert await site.enable()
-        for is_session_key, written in ((True, 0), (False, 2)):
+        for is_session_key in (True, False):
             before, extra = len(await site.names()), msgpack.encode(Extra(is_session_key=is_session_key))
             key = await user.generate_key(KeyType("p-256"), Usage.SIGN, Attributes("key", b"k", extra))
             assert site.reported() == {not is_session_key}
@@ -222,7 +313,7 @@ async def test_session_keys_cause_no_backup(tmp_path):
             await trio.sleep(MINUTE_S)
             await user.delete(key.name)
             await trio.sleep(MINUTE_S)
-            assert len(await site.names()) == before + 2 * written
+            assert (len(await site.names()) == before) is is_session_key
 
 
 @pytest.mark.virtual_time

@@ -161,6 +161,10 @@ async def test_each_ciphertext_needs_exactly_the_device_key_of_its_period(tmp_pa
         ciphertexts.append(await encrypt(cluster))
         assert ciphertexts[-1].startswith(key.id)
         assert await decrypt(cluster, *ciphertexts) == [b"data"] * 4
+        keys = cluster.running[1].keys
+        materials = [each.material for each in await keys.use([Decrypt(OLD, each, b"context") for each in ciphertexts])]
+        assert (materials[0], len(set(materials))) == (b"", 4)
+        assert [each.material for each in await keys.use([Encrypt(OLD, b"data", b"")])] == materials[-1:]
 
         await in_thread(put_keys, cluster.configs[1].device, "k1:another value")
         assert await decrypt(cluster, *ciphertexts) == [b"data", HsmCode.TOKEN_FAILED, b"data", b"data"]

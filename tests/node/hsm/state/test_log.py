@@ -1,4 +1,4 @@
-"""An HSM node's audit log is hash-chained, bounded, and durable before responses are sent."""
+"""An HSM node's audit log is hash-chained, and durable before responses are sent."""
 
 from pathlib import Path
 
@@ -39,9 +39,9 @@ class FailingDisk(RealDisk):
         super().append(path, offset, content, synced=synced)
 
 
-async def write(folder: Path, count: int, *, disk: RealDisk | None = None, bytes_max: int = 1 << 20) -> HsmLog:
+async def write(folder: Path, count: int, *, disk: RealDisk | None = None) -> HsmLog:
     """Runs a log writer once, with one write per entry."""
-    log = HsmLog(folder, disk=disk or RealDisk(), bytes_max=bytes_max, file_bytes_max=bytes_max // 4)
+    log = HsmLog(folder, disk=disk or RealDisk())
     async with trio.open_nursery() as nursery:
         await nursery.start(log.run)
         for _ in range(count):
@@ -70,14 +70,6 @@ async def test_the_chain_goes_on_through_restarts(tmp_path: Path) -> None:
     assert (checker.first, checker.entries, checker.head) == (0, 5, second.head)
 
 
-async def test_old_files_make_room(tmp_path: Path) -> None:
-    log = await write(tmp_path, 200, bytes_max=20_000)
-    checker = check(tmp_path)
-    assert sum(RealDisk().size(tmp_path / name) for name in RealDisk().list(tmp_path)) < 20_000
-    assert checker.first
-    assert checker.entries == log.entries == 200
-
-
 async def test_changes_to_the_log_are_found(tmp_path: Path) -> None:
     """Covers entries that were modified, removed, or forged by someone who knows the format."""
     log = await write(tmp_path, 3)
@@ -99,7 +91,7 @@ async def test_changes_to_the_log_are_found(tmp_path: Path) -> None:
 async def test_no_answer_leaves_without_its_entry(tmp_path: Path) -> None:
     """Entries that the disk refused are written once it takes them again."""
     disk = FailingDisk()
-    log = HsmLog(tmp_path, disk=disk, bytes_max=1 << 20)
+    log = HsmLog(tmp_path, disk=disk)
     async with trio.open_nursery() as nursery:
         await nursery.start(log.run)
         disk.error = OSError(28, "No space left on device")

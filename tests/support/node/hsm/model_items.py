@@ -92,8 +92,9 @@ class Key(Item):
 
     async def is_served(self, node):
         [answer] = await node.commands.use(region_at(node), [Decrypt(self.name, self.ciphertext, b"")], [b""])
-        assert answer == Content(self.name) or answer.code is HsmCode.KEY_NOT_FOUND, answer
-        return answer == Content(self.name)
+        is_served = isinstance(answer, Content)
+        assert answer.content == self.name if is_served else answer.code is HsmCode.KEY_NOT_FOUND, answer
+        return is_served
 
     async def revoke(self, node):
         return await succeeds(node, region_at(node), DeleteKey(self.name))
@@ -133,7 +134,7 @@ class KmipPermission(Item):
     content: object = None
 
     def object_at(self, node: HsmNode):
-        return SharedObjects(node.sharing, node.others, require_backups=node.backups.require_working).get(self.uid)
+        return SharedObjects(node.sharing, node.others, backups=node.backups).get(self.uid)
 
     def is_at(self, node):
         return self.object_at(node) is not None
