@@ -19,9 +19,8 @@ from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
 
 from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.key_formats import CURVES, pkcs8
-from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT, Family, KeySpec
-from keycluster.cluster.wire.errors import AccessDeniedException
-from keycluster.cluster.wire.operations import ImportKeyMaterialResponse, KeyMetadata
+from keycluster.cluster.key_specs import Family, KeySpec
+from keycluster.cluster.wire.operations import ImportKeyMaterialResponse
 from keycluster.host.text import read_text
 
 WRAPPING_ALGORITHM: Final = "RSA_AES_KEY_WRAP_SHA_256"  # Supports material of any length.
@@ -43,33 +42,21 @@ class BadMaterial(Exception):
         self.hint = hint
 
 
-async def earliest_expiry(client: RegionOperations, key: KeyMetadata) -> float | None:
-    """Returns when the first of the key's imported materials expires, or None if none does.
-
-    Importing a material again replaces its expiry, and only the region can tell which of them a file has.
-    """
-    expiries = [key.valid_to]
-    if key.key_spec == SYMMETRIC_DEFAULT and key.current_key_material_id:
-        with suppress(AccessDeniedException):  # `ValidTo` leaves out only the material that is pending rotation.
-            listed = await client.list_key_rotations(
-                key_id=key.arn or key.key_id, include_key_material="ALL_KEY_MATERIAL"
-            )
-            expiries += (each.valid_to for each in listed.rotations)
-    return min(filter(None, expiries), default=None)
-
-
 async def import_material(
     client: RegionOperations,
     key_id: str,
     material: bytes,
     *,
-    valid_to: float | None = None,
+    valid_to: float | None,
     is_new: bool = False,
     description: str | None = None,
     wrapping_key_spec: str = "RSA_4096",
     timeout: float | None = None,
 ) -> ImportKeyMaterialResponse:
-    """Wraps the result of `material_of` under a new wrapping key of the region, and imports it."""
+    """Wraps the result of `material_of` under a new wrapping key of the region, and imports it.
+
+    `valid_to` has no default, because None makes the material permanent (safety rule 3).
+    """
     parameters = await client.get_parameters_for_import(
         key_id=key_id, wrapping_algorithm=WRAPPING_ALGORITHM, wrapping_key_spec=wrapping_key_spec, timeout=timeout
     )

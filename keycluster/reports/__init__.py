@@ -8,6 +8,7 @@ principal_names.py  the names that select principals in a report
 recent_calls.py     a key's recent calls, checked against a new key policy
 last_use.py         the last use of keys and identities
 primary_settings.py the policy and tags that a new replica takes over
+kept_settings.py    the stored settings that a repeated command or form keeps
 impacts/            the effects of destructive steps, for `--dry-run` and the console
 command_lines.py    quoting for the commands that a report suggests
 csv_cells.py        escaping for CSV files

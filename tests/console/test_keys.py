@@ -191,6 +191,18 @@ def test_a_public_key_is_downloaded(account, browser):
     assert "Download" not in create(browser).text
 
 
+def test_a_form_with_empty_fields_weakens_nothing(account, browser):
+    """Safety rule 3."""
+    key = account.client.create_key().key_metadata.key_id
+    account.client.enable_key_rotation(key_id=key, rotation_period_in_days=90)
+    browser.post(f"/keys/{key}/enable-rotation", days="")
+    assert account.client.get_key_rotation_status(key_id=key).rotation_period_in_days == 90
+    account.user("alice")
+    grant = {"grantee": "user/alice", "operation": "Decrypt", "name": "app"}
+    checked(browser.post(f"/keys/{key}/grants", **grant, context="team=a").confirm())
+    assert "stricter encryption context" in checked(browser.post(f"/keys/{key}/grants", **grant), 400).text
+
+
 def test_material_is_imported_and_never_shown(account, browser):
     secret = os.urandom(32)
     form = create(browser, type="HMAC_256 GENERATE_VERIFY_MAC", material="EXTERNAL").follow("Import material")
@@ -205,7 +217,7 @@ def test_material_is_imported_and_never_shown(account, browser):
     mac = account.client.generate_mac(key_id=done.path.split("/")[2], message=b"x", mac_algorithm="HMAC_SHA_256").mac
     assert mac == hmac.digest(secret, b"x", "sha256")
     again, fields = browser.get(form.path), {"material": secret.hex(), "encoding": "hex"}
-    assert "material that expires" in checked(again.submit("Review", **fields), 400).text
+    assert "Enter the days" in checked(again.submit("Review", **fields), 400).text
     assert "--expires never" in checked(again.submit("Review", never="on", **fields)).commands[0]
 
 

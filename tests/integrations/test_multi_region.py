@@ -151,7 +151,7 @@ def test_aws_cli_rotates_imported_material(tmp_path):
             eval "$(keycluster env)"
             KEY=$(keycluster key create --origin external)
             openssl rand -out first 32; openssl rand -out second 32; openssl rand -out third 32
-            keycluster key import $KEY first
+            keycluster key import $KEY first --expires never
             echo -n secret | keycluster data encrypt --key $KEY > blob
             aws kms get-parameters-for-import --key-id $KEY --wrapping-algorithm RSAES_OAEP_SHA_256 \
                 --wrapping-key-spec RSA_2048 --query '[PublicKey,ImportToken]' --output text > parameters
@@ -161,7 +161,7 @@ def test_aws_cli_rotates_imported_material(tmp_path):
             aws kms import-key-material --key-id $KEY --import-token fileb://token --import-type NEW_KEY_MATERIAL \
                 --encrypted-key-material fileb://wrapped --expiration-model KEY_MATERIAL_DOES_NOT_EXPIRE
             aws kms rotate-key-on-demand --key-id $KEY
-            keycluster key import $KEY third || true
+            keycluster key import $KEY third --expires never || true
             keycluster key import $KEY third --new --description ceremony --expires 30d
             keycluster key rotations $KEY
             aws kms list-key-rotations --key-id $KEY --include-key-material ALL_KEY_MATERIAL \

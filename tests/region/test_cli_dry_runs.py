@@ -100,7 +100,7 @@ def scene(tmp_path_factory):
             "key create --alias alias/disabled",
             "key disable alias/disabled",
             "key create --alias alias/imported --origin external",
-            f"key import alias/imported {directory / 'material.bin'}",
+            f"key import alias/imported {directory / 'material.bin'} --expires never",
             "iam managed-policy create versioned --allow kms:Encrypt --on *",
             "iam managed-policy update versioned --allow kms:Sign --on *",
             "key enable-rotation alias/app --days 100",
@@ -202,7 +202,7 @@ def test_the_printed_command_undoes_the_step(line, listing, words, capfd, tmp_pa
     if previous := notes.partition("previous policy: ")[2]:
         (tmp_path / re.search(r"Save the previous policy as (\S+),", notes)[1]).write_text(previous)
     [undo] = (shlex.split(each) for each in notes.splitlines() if each.startswith("  keycluster "))
-    Shell(capfd).says(*undo[1:])
+    Shell(capfd).says(*undo[1:], *["--expires=never"] * ("import" in undo))
     assert state() == before
 
 

@@ -21,7 +21,7 @@ WITH_ALIAS = {
     "key cancel-deletion KEY": "key cancel-deletion {aes}",
     "key enable KEY": "key enable {aes}",
     "key update-description KEY": "key update-description {aes} text",
-    "key import KEY": "key import {external} plain --encoding raw --wrapping-key-spec RSA_2048",
+    "key import KEY": "key import {external} plain --encoding raw --wrapping-key-spec RSA_2048 --expires never",
     "key delete-material KEY": "key delete-material {external}",
     "key rotate KEY": "key rotate {aes}",
     "key enable-rotation KEY": "key enable-rotation {aes}",

@@ -134,7 +134,7 @@ def test_static_keys_keep_their_audience_and_need_replace(region, cli, server):
     [issuer] = cli.json("iam issuer list")["Issuers"]
     assert (issuer["Audiences"], issuer["KeyFingerprints"]) == (["app"], [fingerprint(OLD), fingerprint(NEW)])
     assert "either" in cli.fails(f"{register} both --issuer-ca ca.pem")
-    assert "HOST or HOST:PORT" in cli.fails(f"iam issuer register {server.url} --allow-host {server.url}")
+    assert "HOST or HOST:PORT" in cli.fails(f"iam issuer register {server.url} --allow-host {server.url} --system-cas")
     assert "certificates in PEM" in cli.fails(f"iam issuer register {server.url} --issuer-ca old")
     assert server.requests == []
 

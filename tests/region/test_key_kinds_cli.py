@@ -147,7 +147,7 @@ def test_keys_and_inputs_that_do_not_fit(desk: Desk) -> None:
         (f"data mac --key {for_macs} --in long", "HMAC takes 1 to 4,096 bytes"),
         (f"data mac --key {edwards} --in message", "not for MACs"),
         (f"data encrypt --key {edwards} --in message", "key usage is SIGN_VERIFY"),
-        (f"key import {edwards} message", "--origin external"),
+        (f"key import {edwards} message --expires never", "--origin external"),
         (f"key delete-material {edwards}", "origin is AWS_KMS"),
     ):
         assert cause in desk.ends(1, *words.split())
@@ -192,19 +192,10 @@ def test_rsa_encryption(desk: Desk) -> None:
     assert "can't encrypt files" in desk.ends(1, "data", "encrypt-file", "--key", key, "message", "out")
 
 
-def test_a_repeated_import_does_not_drop_the_expiry_of_pending_material(desk: Desk) -> None:
-    bring = ("key", "import", desk.key("symmetric_default", "--origin", "external"), "--wrapping-key-spec", "rsa_2048")
-    for name in ("first", "second"):
-        Path(name).write_bytes(b"\0" + os.urandom(31))
-    desk.says(*bring, "first")
-    desk.says(*bring, "second", "--new", "--expires", "30d")
-    assert "--expires never" in desk.ends(1, *bring, "second")
-
-
 def test_an_imported_secrets_life(desk: Desk) -> None:
     """A secret is imported with an expiry, used and deleted, and only the same material restores it."""
     key, secret = desk.key("hmac_256", "--origin", "external", "--alias", "alias/imported"), os.urandom(32)
-    bring = ("key", "import", "alias/imported", "secret", "--wrapping-key-spec", "rsa_2048")
+    bring = ("key", "import", "alias/imported", "secret", "--wrapping-key-spec", "rsa_2048", "--expires", "never")
     mac = ("data", "mac", "--key", key, "--in", "message")
     Path("secret").write_text(f"{secret.hex()}\n")
     assert "--encoding" in desk.ends(1, *bring)
@@ -212,9 +203,7 @@ def test_an_imported_secrets_life(desk: Desk) -> None:
     [listed] = [line for line in desk.says("key", "list", "--long").splitlines() if key in line]
     for shown in (listed, desk.says("key", "describe", key)):
         assert all(word in shown for word in ("Enabled", "HMAC_256", "GENERATE_VERIFY_MAC", "EXTERNAL", expiry))
-    refusal = desk.ends(1, *bring, "--encoding", "hex")
-    assert (expiry in refusal, "--expires never" in refusal) == (True, True)
-    assert "doesn't expire" in desk.says(*bring, "--encoding", "hex", "--expires", "never")
+    assert "doesn't expire" in desk.says(*bring, "--encoding", "hex")
     expected = hmac.digest(secret, b"release 1.0", "sha256")
     assert base64.b64decode(desk.says(*mac)) == expected
     Path("mac").write_text(expected[:-1].hex())
@@ -233,7 +222,7 @@ def test_an_imported_rsa_key_signs(desk: Desk) -> None:
     """The key is too long for a wrapping key to encrypt directly."""
     key, own = desk.key("rsa_2048", "--usage", "sign", "--origin", "external"), material_of("RSA_2048")
     Path("own").write_bytes(own)
-    desk.says("key", "import", key, "own", "--wrapping-key-spec", "rsa_2048")
+    desk.says("key", "import", key, "own", "--wrapping-key-spec", "rsa_2048", "--expires", "never")
     signature = base64.b64decode(desk.says("data", "sign", "--key", key, "--in", "message"))
     load_der_private_key(own, None).public_key().verify(signature, b"release 1.0", PSS, hashes.SHA256())
 

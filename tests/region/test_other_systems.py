@@ -48,7 +48,7 @@ CLIENT_LINES = (
     "data verify --key alias/{0}-signing --in plain --signature signature",
     "key public-key --key alias/{0}-signing --out public.pem",
     "key create --alias alias/{0}-imported --origin EXTERNAL",
-    "key import alias/{0}-imported material --encoding hex --wrapping-key-spec RSA_2048",
+    "key import alias/{0}-imported material --encoding hex --wrapping-key-spec RSA_2048 --expires never",
     "iam user create {0}",
     "iam access-key create --user {0} --save user.json",
     "iam whoami --endpoints user.json",
@@ -58,7 +58,7 @@ CLIENT_LINES = (
     "key-store list",
     "node create-token --az us-east-1a",
     "endpoints update --endpoints user.json",
-    "recovery-key create --replace --shares-to shares",
+    "recovery-key create --replace --shares 3/5 --shares-to shares",
     "backup create region.backup",
     "backup verify region.backup --decrypt --shares-file shares/share-1.txt --shares-file shares/share-2.txt "
     "--shares-file shares/share-3.txt",

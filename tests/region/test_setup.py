@@ -222,7 +222,7 @@ def test_a_bucket_that_the_regions_own_key_encrypts_is_refused(machine: SetupMac
 def test_a_recovery_key_is_replaced_only_once_its_shares_are_written_down(machine: SetupMachine) -> None:
     machine.use_custodians()
     machine.run(*machine.create)
-    words = ("recovery-key", "create", "--replace", "--endpoints", str(machine.endpoints))
+    words = ("recovery-key", "create", "--replace", "--shares", "3/5", "--endpoints", str(machine.endpoints))
     with machine.serving():
         status, abandoned = on_terminal(machine, words, ("written down: ", "\x04"), ("open nothing", ""))
         assert status == 1

@@ -105,7 +105,9 @@ def test_backups(site: Site) -> None:
         step(desk, WRITTEN_DOWN)
     with section("recovery-key", "Encrypt the shares to their custodians") as step:
         assert "share 1 of 3" in step(desk)
-    shares = typed_shares(desk.run("gpgconf --kill all; keycluster recovery-key create --replace", typed=WRITTEN_DOWN))
+    shares = typed_shares(
+        desk.run("gpgconf --kill all; keycluster recovery-key create --replace --shares 3/5", typed=WRITTEN_DOWN)
+    )
     with section("backups", "Back up every night") as step:
         step(desk)
         assert "has the scope backup" in desk.run("keycluster key list --endpoints backup.json || true")

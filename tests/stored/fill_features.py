@@ -62,7 +62,7 @@ async def fill_key_kinds(client: KeyClient, access: tuple[str | Path, ...]) -> d
     pair, oaep = await new_key(client, key_spec="RSA_2048", key_usage="ENCRYPT_DECRYPT"), "RSAES_OAEP_SHA_256"
     imported = await new_key(client, origin="EXTERNAL")
     Path("material").write_bytes(os.urandom(32))
-    keycluster("key", "import", *access, "--encoding", "raw", imported, "material")
+    keycluster("key", "import", *access, "--encoding", "raw", "--expires", "never", imported, "material")
     return {
         "signatures": signatures,
         "mac": {"key": mac_key, "algorithm": "HMAC_SHA_256", "output": mac.mac},

@@ -162,7 +162,7 @@ DECLARATIONS: Final = (
         restore=AfterRestore(
             Effect.BOTH,
             has_steps=False,
-            advice="the old shares open new backups again: run `keycluster recovery-key create --replace`",
+            advice="the old shares open new backups again: run `keycluster recovery-key create --replace --shares M/N`",
         ),
     ),
 )

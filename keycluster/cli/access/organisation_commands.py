@@ -22,7 +22,11 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     add = region_command(organisations, "add", "add an account to an organisation (operators only)", _add, custody=True)
     add.add_argument("organisation", metavar="ORGANISATION", help="the id that policies use, such as o-a1b2c3d4e5")
     add.add_argument("account", metavar="ACCOUNT", help=ACCOUNT_HELP)
-    add.add_argument("--path", help="the account's unit, for aws:PrincipalOrgPaths, such as r-ab12/ou-ab12-11111111")
+    add.add_argument(
+        "--path",
+        help="the account's unit, for aws:PrincipalOrgPaths, such as r-ab12/ou-ab12-11111111, or / for none "
+        "(default: unchanged)",
+    )
     remove = region_command(
         organisations,
         "remove",
@@ -36,16 +40,20 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def _add(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.reports.kept_settings import kept
+
     organisation = options.organisation
-    # Policies write the path with the organisation's id before it and a slash after it.
-    path = (options.path or "").removeprefix(f"{organisation}/").removesuffix("/")
 
-    async def act(client: KeyClient) -> str:
+    async def act(client: KeyClient) -> tuple[str, str]:
         account = await account_id_of(client, options.account)
+        paths = {(one.organisation_id, one.account): one.path for one in await all_organisation_accounts(client)}
+        path: str = kept("--path", options.path, stored=paths.get((organisation, account)), default="")
+        # Policies write the path with the organisation's id before it and a slash after it.
+        path = path.removeprefix(f"{organisation}/").removesuffix("/")
         await client.add_account_to_organisation(account=account, organisation_id=organisation, path=path or None)
-        return account
+        return account, path
 
-    account = with_client(options, act)
+    account, path = with_client(options, act)
     value = {"Account": account, "OrganisationId": organisation, "Path": path}
     output.result(value, lines=[f"{account} is in {organisation}" + (f", at {path}" if path else "")])
 

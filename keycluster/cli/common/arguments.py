@@ -4,7 +4,7 @@ import argparse
 import re
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from keycluster.cli.common.output import CommandFailed
 
@@ -97,3 +97,16 @@ def public_url(text: str) -> str:
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
     return url
+
+
+class Noted(argparse.Action):
+    """Stores an option's value, and notes that it was given. For a default that yields to a stored setting."""
+
+    def __call__(self, parser: argparse.ArgumentParser, options: argparse.Namespace, value: Any, *_: Any) -> None:
+        setattr(options, self.dest, value)
+        setattr(options, f"given_{self.dest}", value)
+
+
+def given(options: argparse.Namespace, name: str) -> Any:
+    """Returns the value of a `Noted` option, or None if the command line omits it."""
+    return getattr(options, f"given_{name}", None)

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
     load_pem_public_key,
 )
+from msgspec.structs import replace
 
 from keycluster.cli.common.approval_files import (
     APPROVAL_SUFFIX,
@@ -53,6 +54,7 @@ from keycluster.host.text import read_text
 from keycluster.node.identity.pki import new_private_key
 from keycluster.node.seals.sealing import SealError, new_passphrase_seal, open_bytes, passphrase_seal_for, seal_bytes
 from keycluster.node.system.environment import RealClock, RealEntropy
+from keycluster.reports.kept_settings import kept
 
 KEY_QUESTION: Final = "Passphrase of your officer's key"
 
@@ -95,6 +97,12 @@ def read_quorum(options: argparse.Namespace, *, has_unattended_backups: bool = F
     except ApprovalFailed as error:
         raise CommandFailed(str(error), status=2) from None
     return quorum
+
+
+def with_kept_validity(quorum: Quorum, options: argparse.Namespace, *, threshold: int, valid_s: int) -> Quorum:
+    """Applies an omitted --valid-for. `threshold` and `valid_s` are those of the current quorum, if any."""
+    stored = valid_s if threshold else None
+    return replace(quorum, valid_s=kept("--valid-for", options.valid_for, stored=stored, default=quorum.valid_s))
 
 
 def approve(options: argparse.Namespace, output: Output) -> None:

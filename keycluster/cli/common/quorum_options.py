@@ -46,7 +46,7 @@ def add_quorum_options(parser: argparse.ArgumentParser) -> None:
         "--valid-for",
         type=int,
         metavar="SECONDS",
-        help="the time that officers have to approve: 300 to 86400 (default: 1800)",
+        help="the time that officers have to approve: 300 to 86400 (default: unchanged, or 1800 at first)",
     )
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from keycluster.cli.common.arguments import Noted
 from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cli.common.secret_places import check_clear_shares
 from keycluster.cli.common.text_files import input_lines, read_bytes
@@ -37,9 +38,10 @@ def add_share_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--shares",
         type=_numbers,
+        action=Noted,
         default=DEFAULT_SHARES,
         metavar="M/N",
-        help=f"split the recovery key into N shares, of which any M recover it (default: {threshold}/{count})",
+        help=f"split the recovery key into N shares, of which any M recover it (at first: {threshold}/{count})",
     )
     parser.add_argument(
         "--shares-to",

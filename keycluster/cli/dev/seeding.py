@@ -149,7 +149,7 @@ async def _put_role(role: RoleEntry, client: KeyClient) -> None:
 async def _configure_key(seeded: SeedKey, client: KeyClient) -> None:
     key = seeded.entry
     if seeded.is_imported and seeded.material:
-        await import_material(client, key.id, seeded.material, wrapping_key_spec="RSA_2048")
+        await import_material(client, key.id, seeded.material, valid_to=None, wrapping_key_spec="RSA_2048")
     for alias in key.aliases:
         try:
             await client.create_alias(alias_name=alias, target_key_id=key.id)

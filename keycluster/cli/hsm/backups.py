@@ -3,12 +3,13 @@
 import argparse
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from keycluster.cli.common.arguments import given
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import Target, written
 from keycluster.cli.common.hsm_tenant import (
@@ -35,10 +36,12 @@ from keycluster.cli.hsm.quorum import quorum_json, quorum_text
 from keycluster.cluster.crypto.approvals import fingerprint
 from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.environment import Environment
-from keycluster.cluster.types import SECOND
+from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetBackupStore, SetRecoveryKey
+from keycluster.cluster.wire.hsm_custody import KEEP_DAYS_MAX, RECORD_NAME, SetBackupStore, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.cluster.wire.hsm_officer import HsmStatus
+from keycluster.node.hsm.custody.automatic import SETTING
 from keycluster.node.hsm.custody.backup_format import (
     BackupFile,
     read_backup,
@@ -54,7 +57,9 @@ from keycluster.node.hsm.officer.backup_client import (
     set_backup_store,
 )
 from keycluster.node.hsm.officer.journal import JOURNAL_NAME, JournalEntry, entries_after, read_journal
+from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.officer.restore import (
+    RESTORED_FROM,
     RestorePlan,
     RestoreReport,
     check_cluster_is_lost,
@@ -72,9 +77,11 @@ from keycluster.node.hsm.tenant import (
     write_known,
     write_tenant,
 )
+from keycluster.node.hsm_protocol.facts import content_of
 from keycluster.node.hsm_protocol.link_client import LinkLost
 from keycluster.node.settings.toml_file import ConfigError
 from keycluster.node.system.environment import real_environment
+from keycluster.reports.kept_settings import Unknown, kept
 
 REPLACED_TEXT: Final = (
     "an earlier backup with the earlier shares still has the CA and the masking keys. If those shares may be in the "
@@ -101,18 +108,27 @@ def check_shares_place(options: argparse.Namespace, output: Output, *, backup: P
         raise CommandFailed(f"{options.shares_to} exists", hint="shares are only written to a new directory")
 
 
+def keep_shares(options: argparse.Namespace, records: MemberRecords) -> None:
+    """Sets an omitted --shares to the numbers of the cluster's current recovery key."""
+    key = stored_recovery_key(records.get)
+    stored = None if key is None else (key.threshold, key.shares)
+    options.shares = kept("--shares", given(options, "shares"), stored=stored, default=options.shares)
+
+
 def new_key(options: argparse.Namespace, output: Output) -> int:
     """Creates the recovery key, to which the HSM cluster's backups are encrypted, and outputs its secret shares.
 
     Returns exit status 1 if a member hasn't acknowledged the new key.
     """
     check_shares_place(options, output)
-    (threshold, count), journal = options.shares, _journal(options.tenant)
+    journal = _journal(options.tenant)
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Spread]:
         tenant, entropy = officer.tenant, environment.entropy
-        shared = new_recovery_key(options, tenant.cluster_id, entropy, kind="HSM cluster")
         records, _ = await read_custody(officer)
+        keep_shares(options, records)
+        threshold, count = options.shares
+        shared = new_recovery_key(options, tenant.cluster_id, entropy, kind="HSM cluster")
         current = records.get(FactKind.RECOVERY_KEY, RECORD_NAME)
         if current is not None and not options.replace:
             hint = "--replace creates another. Earlier backups still need the earlier shares"
@@ -135,6 +151,7 @@ def new_key(options: argparse.Namespace, output: Output) -> int:
                 raise CommandFailed(str(error), hint=hint) from None
 
     name, spread = with_officer(options, act)
+    threshold, count = options.shares
     lines = [
         f"backups are encrypted to recovery key {name}",
         f"any {threshold} of its {count} shares, with a backup, give every key of the cluster",
@@ -205,15 +222,41 @@ def enable(options: argparse.Namespace, output: Output) -> int:
         parse_store(options.place)
     except ConfigError as error:
         raise CommandFailed(str(error), status=2) from None
-    return _set_store(options, output, SetBackupStore(options.place, options.keep_days))
+
+    def request(stored: int | Unknown | None) -> SetBackupStore:
+        days = kept("--keep-days", given(options, "keep_days"), stored=stored, default=options.keep_days)
+        return SetBackupStore(options.place, days)
+
+    return _set_store(options, output, request)
 
 
 def turn_off(options: argparse.Namespace, output: Output) -> int:
-    return _set_store(options, output, SetBackupStore(""))
+    """The retention stays stored, for the next `enable`. An unknown one becomes the longest."""
+    return _set_store(
+        options, output, lambda days: SetBackupStore("", days if isinstance(days, int) else KEEP_DAYS_MAX)
+    )
 
 
-def _set_store(options: argparse.Namespace, output: Output, request: SetBackupStore) -> int:
-    statuses, is_done = with_officer(options, lambda officer, _known, _environment: set_backup_store(officer, request))
+def _stored_days(records: MemberRecords) -> int | Unknown | None:
+    if (setting := records.get(FactKind.OBJECT, SETTING)) is not None:
+        return content_of(setting, SetBackupStore).keep_days
+    if any(each.kind is FactKind.OBJECT and each.name.startswith(RESTORED_FROM) for each in records.facts.values()):
+        return Unknown("this cluster was restored without its retention, and older backups may exist")
+    return None
+
+
+def _set_store(
+    options: argparse.Namespace, output: Output, request: Callable[[int | Unknown | None], SetBackupStore]
+) -> int:
+    """`request` gets the stored retention."""
+
+    async def act(
+        officer: Officer, _known: KnownCluster, _environment: Environment
+    ) -> tuple[dict[NodeId, HsmStatus | str], bool]:
+        records, _ = await officer.records()
+        return await set_backup_store(officer, request(_stored_days(records)))
+
+    statuses, is_done = with_officer(options, act)
     lines = [] if is_done else ["the setting is stored, but doesn't work at every member yet. They keep trying"]
     output.result(states_json(statuses), lines=[*state_lines(statuses), *lines])
     return 0 if is_done else NOT_REACHED

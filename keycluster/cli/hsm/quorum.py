@@ -4,7 +4,7 @@ import argparse
 from typing import Any
 
 from keycluster.cli.common.hsm_tenant import report_change, warn, warn_of_missing, with_officer
-from keycluster.cli.common.officer_keys import read_quorum
+from keycluster.cli.common.officer_keys import read_quorum, with_kept_validity
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cluster.crypto.approvals import (
     fingerprint,
@@ -34,8 +34,12 @@ def turn_off(options: argparse.Namespace, output: Output) -> int:
 
 def _change(quorum: Quorum, options: argparse.Namespace, output: Output) -> int:
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+        nonlocal quorum
         records, missing = await read_custody(officer)
-        if not quorum.threshold and not stored_quorum(records.get).threshold:
+        stored = stored_quorum(records.get)
+        if quorum.threshold:
+            quorum = with_kept_validity(quorum, options, threshold=stored.threshold, valid_s=stored.valid_s)
+        elif not stored.threshold:
             raise CommandFailed("quorum approval is off already")
         if missing:  # The member checks this too, but only after the officers have approved.
             reasons = "; ".join(f"{node}: {why}" for node, why in missing.items())
@@ -43,7 +47,8 @@ def _change(quorum: Quorum, options: argparse.Namespace, output: Output) -> int:
         async with officer.any_link() as link:
             return await link.ask(SetQuorum(quorum), Spread)
 
-    return report_change(output, quorum_json(quorum), [quorum_text(quorum)], with_officer(options, act).missing)
+    missing = with_officer(options, act).missing
+    return report_change(output, quorum_json(quorum), [quorum_text(quorum)], missing)
 
 
 def show(options: argparse.Namespace, output: Output) -> None:

@@ -19,6 +19,7 @@ from keycluster.cli.hsm.backups import (
     backup_lines,
     check_shares_place,
     confirm_backup_file,
+    keep_shares,
     new_backup_file,
     write_backup_file,
 )
@@ -30,6 +31,7 @@ from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_rotation import RotationState
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
 from keycluster.node.hsm.officer import Officer
+from keycluster.node.hsm.officer.backup_client import read_custody
 from keycluster.node.hsm.officer.journal import JOURNAL_NAME
 from keycluster.node.hsm.officer.rotation import (
     RotationPlan,
@@ -177,6 +179,7 @@ def _begin(options: argparse.Namespace, output: Output, session: OfficerSession)
     renewal_days = RENEWAL_DAYS_DEFAULT if options.renewal_days is None else options.renewal_days
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> None:
+        keep_shares(options, (await read_custody(officer))[0])
         shared = new_recovery_key(options, officer.tenant.cluster_id, environment.entropy, kind="HSM cluster")
         plan = await plan_rotation(officer, remove=options.remove, now_s=environment.clock.wall() // SECOND)
         _confirm(plan, renewal_days, options, output)

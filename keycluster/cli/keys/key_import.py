@@ -52,8 +52,8 @@ def add_to(key_commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         "--expires",
         type=_expiry,
         metavar="WHEN",
-        help="when the material expires: a number of days such as 90d, or a date or time in UTC; at most 365 days "
-        "ahead. Or `never`, the default, unless you reimport into a key with material that expires",
+        help="required: when the material expires, as a number of days such as 90d, or a date or time in UTC, at most "
+        "365 days ahead; or `never`",
     )
     parser.add_argument(
         "--new",
@@ -98,10 +98,12 @@ def _expiry(text: str) -> datetime | str:
 
 
 def _import(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.client.key_material import NEW_MATERIAL, BadMaterial, earliest_expiry, import_material, material_of
+    from keycluster.client.key_material import NEW_MATERIAL, BadMaterial, import_material, material_of
+    from keycluster.reports.kept_settings import material_expiry
 
     content = read_bytes(options.file, "key material", bytes_max=FILE_BYTES_MAX)
-    valid_to = None if options.expires in (None, NEVER) else options.expires.timestamp()
+    expires = material_expiry(options.expires, never=NEVER)
+    valid_to = None if isinstance(expires, str) else expires.timestamp()
 
     async def act(client: KeyClient) -> tuple[ImportKeyMaterialResponse, KeyMetadata]:
         key = (await client.describe_key(key_id=options.key)).key_metadata
@@ -110,9 +112,6 @@ def _import(options: argparse.Namespace, output: Output) -> None:
             raise CommandFailed(f"{options.key} has material of its own: its origin is {key.origin}", hint=hint)
         if key.key_spec not in KEY_SPECS:
             raise CommandFailed(f"{options.key} is a key of {key.key_spec}, which this release doesn't know")
-        if options.expires is None and not options.new and (expiry := await earliest_expiry(client, key)):
-            hint = f"give --expires with that time or another, or --expires {NEVER}"
-            raise CommandFailed(f"{options.key} has material that expires at {when(expiry)}", hint=hint)
         try:
             imported = await import_material(
                 client,

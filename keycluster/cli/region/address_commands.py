@@ -29,20 +29,28 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     trust = set_parser.add_mutually_exclusive_group()
     trust.add_argument("--ca-file", type=Path, metavar="FILE", help="the CA certificates (PEM) that verify the address")
     trust.add_argument("--system-cas", action="store_true", help="clients verify the address with their system's CAs")
+    trust.add_argument("--no-ca-file", action="store_true", help="forget the CA certificates of an earlier --ca-file")
     region_command(verbs, "show", "show the public address", _show)
     region_command(verbs, "unset", "delete the public address, and remove it from the nodes' certificates", _unset)
 
 
 def _set(options: argparse.Namespace, output: Output) -> None:
     from keycluster.cli.common.text_files import read_text_file
+    from keycluster.reports.kept_settings import kept
 
     pem = None if options.ca_file is None else read_text_file(options.ca_file, "CA certificates")
     if pem is not None and "PRIVATE KEY" in pem:
         raise CommandFailed(f"{options.ca_file} has a private key: give a file with only the CA's certificates")
 
     async def act(client: KeyClient) -> ListNodesResponse:
+        address = (await client.list_nodes()).public_address
+        stored = None if address is None else address.ca_certificates
+        wanted = "" if options.system_cas or options.no_ca_file else pem
+        trusted = kept("--ca-file", wanted, stored=stored, default="")
         await client.set_public_address(
-            url=options.url, ca_certificates=pem, uses_system_cas=options.system_cas or None
+            url=options.url,
+            ca_certificates=trusted if pem is not None else trusted or None,
+            uses_system_cas=options.system_cas or None,
         )
         return await client.list_nodes()
 

@@ -44,13 +44,15 @@ def show(options: argparse.Namespace, output: Output) -> None:
 
 
 def set_quorum(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.common.officer_keys import read_quorum
+    from keycluster.cli.common.officer_keys import read_quorum, with_kept_validity
 
     quorum = read_quorum(options)
     officers = [QuorumOfficer(name=one.name, public_key=one.public_key) for one in quorum.officers]
 
     async def act(client: KeyClient) -> tuple[CustodyStatus, list[str]]:
-        await client.set_quorum(threshold=quorum.threshold, officers=officers, valid_seconds=quorum.valid_s)
+        now = await client.describe_custody()
+        valid_s = with_kept_validity(quorum, options, threshold=now.threshold, valid_s=now.valid_seconds).valid_s
+        await client.set_quorum(threshold=quorum.threshold, officers=officers, valid_seconds=valid_s)
         # Only now, because a thief could add something between a listing and the quorum's start.
         return await client.describe_custody(), [item async for item in _inventory(client)]
 

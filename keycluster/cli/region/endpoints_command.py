@@ -5,7 +5,7 @@ import json
 import re
 from hashlib import sha256
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from keycluster.cli.common.addresses import current_entry, update_endpoints_file
 from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
@@ -22,7 +22,7 @@ DESCRIPTION: Final = (
 EXPORT_DESCRIPTION: Final = (
     "Writes the region's current nodes, public address and CA certificate, without an access key: for the console, or "
     "for clients that get their credentials elsewhere. Without options, a client uses the variables AWS_ROLE_ARN and "
-    "AWS_WEB_IDENTITY_TOKEN_FILE."
+    "AWS_WEB_IDENTITY_TOKEN_FILE. Exporting to the same file again keeps its role and its source of credentials."
 )
 _PROVIDER_FIELDS: Final = ("role_arn", "web_identity_token_file", "credential_source")
 
@@ -61,14 +61,21 @@ def _role_arn(text: str) -> str:
 def _export(options: argparse.Namespace, output: Output) -> None:
     from keycluster.cli.common.endpoints_file import write_private
     from keycluster.cli.common.text_files import read_text_file
+    from keycluster.reports.kept_settings import kept
 
     endpoints, path = read_region(endpoints_file(options), options.region), options.file
     if not path.name or path.is_dir():
         raise CommandFailed(f"{path} is a directory: name a file in it")
     ca_file, pem = path.with_suffix(".ca.pem"), read_text_file(Path(endpoints.ca_file), "CA certificates")
     content = {"regions": {endpoints.region: current_entry(options)}, "ca_file": ca_file.name}
-    content |= {name: value for name in _PROVIDER_FIELDS if (value := getattr(options, name))}
-    replaces = None if _is_export(path) else FileKind.EMPTY
+    earlier = _earlier_export(path)
+    # Without its role, a client would act with its own, wider credentials. The two sources exclude each other.
+    has_source = options.web_identity_token_file or options.credential_source
+    for name in _PROVIDER_FIELDS:
+        stored = None if has_source and name != "role_arn" else earlier.get(name)
+        if value := kept(name, getattr(options, name), stored=stored, default=""):
+            content[name] = value
+    replaces = None if earlier else FileKind.EMPTY
     if not path.exists() and ca_file.exists():
         raise CommandFailed(f"{ca_file} exists", hint="choose another name")
     for each, text in ((path, json.dumps(content, indent=2) + "\n"), (ca_file, pem)):
@@ -78,13 +85,15 @@ def _export(options: argparse.Namespace, output: Output) -> None:
     output.result({"File": str(path), "CaFile": str(ca_file)}, lines=[f"{path} and {ca_file} are written"])
 
 
-def _is_export(path: Path) -> bool:
+def _earlier_export(path: Path) -> dict[str, Any]:
+    """Returns the file's content, or nothing unless it is an export."""
     from keycluster.host.json_text import parse_json
 
     try:
-        return path.is_file() and parse_json(read_file(path), dict).keys() - _PROVIDER_FIELDS == {"regions", "ca_file"}
+        content = parse_json(read_file(path), dict) if path.is_file() else {}
     except OSError, ValueError:
-        return False
+        return {}
+    return content if content.keys() - _PROVIDER_FIELDS == {"regions", "ca_file"} else {}
 
 
 def _update(options: argparse.Namespace, output: Output) -> None:

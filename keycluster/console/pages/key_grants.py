@@ -25,6 +25,7 @@ from keycluster.console.pairs import pair_words, parse_pairs
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import Impact
 from keycluster.reports.impacts import keys as impacts
+from keycluster.reports.kept_settings import OptionNeeded, check_named_grant
 from keycluster.reports.text_search import grant_text
 
 SECTION = Section("Grants", "/keys")
@@ -68,6 +69,11 @@ async def create_grant(page: Page) -> Change:
     name, context = form.text("name") or None, parse_pairs(form.raw("context").split("\n"), "Encryption context")
     grantee = await principal_arn(page, form.required("grantee"))
     check_fields(CreateGrantRequest(key_id=key, grantee_principal=grantee, operations=tuple(operations), name=name))
+    constraints = GrantConstraints(encryption_context_subset=context) if context else None
+    try:
+        await check_named_grant(page.client, key, grantee, name, constraints)
+    except OptionNeeded as needed:
+        raise BadInput(f"The grant wasn't created: {needed.reason}.") from None
     outside = outside_risks(page, grantee)
     access = GivenAccess(page, [grantee], [f"kms:{each}" for each in operations], key, context)
     done = Done(url("/keys", key, "grants"), "The grant is created.")
@@ -77,7 +83,7 @@ async def create_grant(page: Page) -> Change:
         grantee_principal=grantee,
         operations=operations,
         name=name,
-        constraints=GrantConstraints(encryption_context_subset=context) if context else None,
+        constraints=constraints,
     )
 
     async def check() -> None:

@@ -7,7 +7,7 @@ from typing import Final
 
 from starlette.responses import Response
 
-from keycluster.client.key_material import BadMaterial, earliest_expiry, import_material, material_of, public_key_pem
+from keycluster.client.key_material import BadMaterial, import_material, material_of, public_key_pem
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
 from keycluster.cluster.wire.operations import KeyMetadata
 from keycluster.console.changes import Change, change
@@ -21,6 +21,7 @@ from keycluster.reports import last_use
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import PERMANENT, Impact
 from keycluster.reports.impacts import keys as impacts
+from keycluster.reports.kept_settings import OptionNeeded, material_expiry, rotation_days
 
 SECTION = Section("Key material", "/keys")
 
@@ -78,7 +79,11 @@ async def _check_rotatable(page: Page, key: KeyMetadata) -> None:
 
 @change(SECTION, "/keys/{key_id}/enable-rotation", form=material)
 async def enable_rotation(page: Page) -> Change:
-    key, days = page.path["key_id"], page.form.integer("days", 365, least=90, most=2560, label="The period")
+    key, entered = page.path["key_id"], page.form.integer("days", 0, least=90, most=2560, label="The period")
+    try:
+        days = await rotation_days(page.client, key, entered or None)
+    except OptionNeeded as needed:
+        raise BadInput(f"Enter the period: {needed.reason}.") from None
     status = await last_use.if_allowed(page.client.get_key_rotation_status(key_id=key))
     current = status and status.rotation_period_in_days
     return Change(
@@ -120,14 +125,15 @@ async def import_key(page: Page) -> Change:
     if key.origin != "EXTERNAL" or key.key_spec not in KEY_SPECS:
         raise BadInput("The console can't import material into this key.")
     encoding = form.choice("encoding", ENCODINGS) or form.required("encoding")
-    days, is_new = form.integer("days", 0, least=1, most=365), "new" in form
-    is_permanent = not days and "never" in form
-    if not (days or is_new or is_permanent) and await earliest_expiry(page.client, key):
-        raise BadInput("The key has material that expires. Enter the days, or choose to remove the expiry.")
+    entered, is_new = form.integer("days", 0, least=1, most=365), "new" in form
     try:
         secret = material_of(form.required("material").encode(), KEY_SPECS[key.key_spec], encoding)
     except BadMaterial as error:
         raise BadInput(f"The material can't be read: {error}.") from None
+    try:
+        days = material_expiry(entered or (0 if "never" in form else None), never=0)
+    except OptionNeeded:
+        raise BadInput("Enter the days until the material expires, or choose that it never does.") from None
 
     async def apply() -> Done:
         valid_to = time.time() + days * last_use.DAY_S - 60 if days else None  # The region's clock may be behind.
@@ -145,7 +151,7 @@ async def import_key(page: Page) -> Change:
         risks=(f"The key stops working in {days} days, unless the material is imported again.",) if days else (),
         state=(key.key_state, key.current_key_material_id),
     )
-    options = {"encoding": encoding, "expires": f"{days}d" if days else is_permanent and "never", "new": is_new}
+    options = {"encoding": encoding, "expires": f"{days}d" if days else "never", "new": is_new}
     shown = command("key import", key_id, "material.txt", **options)
     expiry = timestamp(time.time() + days * last_use.DAY_S, "%Y-%m-%d") if days else "Never"
     facts = await key_facts(page, "ImportKeyMaterial")

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm import HsmRefusal
-from keycluster.cluster.wire.hsm_custody import RECORD_NAME
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetBackupStore
 from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import (
     CryptoUserFact,
@@ -38,6 +38,7 @@ from keycluster.cluster.wire.hsm_facts import (
 )
 from keycluster.cluster.wire.hsm_officer import FACTS_MAX, Counted
 from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.hsm.custody.automatic import SETTING
 from keycluster.node.hsm.custody.backup_format import BackupFile, OpenBackup
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS
@@ -213,6 +214,11 @@ async def restore_cluster(
             await _repeat_revocations(state, plan.later, report)
             if quorum != stored_quorum(state.store.get):
                 await _say(state, FactKind.QUORUM, RECORD_NAME, quorum)
+            if (store := MemberRecords(backup.records).get(FactKind.OBJECT, SETTING)) is not None:
+                # Safety rule 3. Otherwise the next `hsm backup enable` shortens the retention, and deletes old backups.
+                await _say(
+                    state, FactKind.OBJECT, SETTING, SetBackupStore("", content_of(store, SetBackupStore).keep_days)
+                )
             report.quorum, report.shares = quorum, ObjectCounts(state).current()[Counted.SHARES]
             # Before the new materials, which would otherwise encrypt without the device, or with a replaced key.
             if (device_key := plan.later_device_key()) is not None:

@@ -97,6 +97,7 @@ def test_a_file_is_imported_an_alias_moved_and_a_public_key_downloaded(pair, tab
     click(page, "Import material", "link")
     page.get_by_label("Read a file").set_input_files(tmp_path / "material.bin")
     expect(page.get_by_label("Encoding")).to_have_value("base64")
+    page.get_by_label("It never expires").check()
     tab.check("import")
     click(page, "Review")
     tab.check("import-review")
