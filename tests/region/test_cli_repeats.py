@@ -134,10 +134,10 @@ CASES = [
         ".+",
     ),
     case(
-        "iam issuer register https://fixed.example.net",
+        "iam issuer register {issuer}/fixed",
         "--jwks keys.json | --audience a",
         "iam issuer list",
-        "https://fixed.*",
+        "https://.*/fixed.*",
     ),
     case(
         "iam issuer register {issuer}",
@@ -478,6 +478,8 @@ def test_a_setting_can_still_be_loosened_on_purpose(cli, region, issuer):
     assert "permit different operations" in cli.fails(f"hsm kmip-cert issue db --out c {values['officer']}")
     cli.ok(f"iam issuer register {issuer.url} --issuer-ca issuer.pem")
     assert "give --jwks, --issuer-ca or --system-cas" in cli.fails(f"iam issuer register {issuer.url}")
+    cli.ok(f"iam issuer register {issuer.url}/static --jwks keys.json")
+    assert "has fixed keys" in cli.fails(f"iam issuer register {issuer.url}/static")
     assert "can't fetch" in cli.fails(f"iam issuer register {issuer.url} --system-cas")
 
 
