@@ -30,7 +30,9 @@ class Reader:
     """Types the page's commands, and answers their prompts."""
 
     def __init__(self, home, variables, stack):
-        self._home, self._variables, self._stack = home, variables, stack
+        self._home, self._stack = home, stack
+        # A key file stands in for the page's Tang, and the test has only one disk.
+        self._variables = {**variables, "KEYCLUSTER_ACCEPT_RISKS": "seal-on-data-disk"}
         self.names = {"/mnt/hsm-backups": str(home / "backups")}
         self.names |= {f"hsm-{az}.example.net:7400": free_address() for az in "abc"} | {"/root": str(home)}
         self._password = self._cluster = ""
