@@ -327,6 +327,10 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has only {{ $value | humanize1024 }}B of free disk space"}
+      - alert: KeyclusterHsmLogCutEarly
+        expr: keycluster_hsm_log_cut_early == 1
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has deleted a part of its log for lack of disk space"}
       - alert: KeyclusterHsmKeysScarce
         expr: keycluster_hsm_keys_scarce > 0
         for: 15m

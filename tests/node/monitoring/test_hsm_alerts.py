@@ -39,6 +39,7 @@ CASES = [
     ({"device_keys_unavailable": 1, "token_failing": 1}, {"TokenFails"}),
     ({"keys_without_device_key": 2}, {"KeysWithoutDeviceKey"}),
     ({"log_failing": 1}, {"LogFails"}),
+    ({"log_cut_early": 1}, {"LogCutEarly"}),
     ({"keys_in_one_az": 3}, {"KeysInOneAz"}),
     ({"azs": 1, "azs_reachable": 1}, {"KeysInOneAz"}),
     (UNREACHABLE, {"MemberUnreachable"}),
