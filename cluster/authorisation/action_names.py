@@ -1,4 +1,4 @@
-"""Recognises mistyped actions. A policy may have any action, as at AWS, so a mistyped Deny silently denies nothing."""
+"""Recognises mistyped actions. A policy may have any other action, as at AWS."""
 
 from difflib import get_close_matches
 from functools import cache
@@ -6,14 +6,61 @@ from typing import Final
 
 from keycluster.cluster.policies.budget import READ_STEPS_MAX, Meter, OverBudget
 from keycluster.cluster.policies.elements import read_actions
+from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 
 ACTIONS: Final = frozenset(
     action for one in OPERATIONS.values() for action in (one.action, one.destination_action) if action
 )
-_WITHOUT_OPERATION: Final = ("iam:PassRole", "sts:TagSession", "kms:SynchronizeMultiRegionKey")
-"""AWS's policies name the last one, with which it synchronises replicas."""
-_BY_LOWER_CASE: Final = {action.lower(): action for action in (*sorted(ACTIONS), *_WITHOUT_OPERATION)}
+_WITHOUT_OPERATION: Final = ("iam:PassRole", "sts:TagSession", "cloudtrail:DescribeTrails", "cloudtrail:ListPublicKeys")
+_ONLY_AT_AWS: Final = "kms:SynchronizeMultiRegionKey"
+"""AWS's policies name it. AWS synchronises replicas with it."""
+_BY_LOWER_CASE: Final = {action.lower(): action for action in (*sorted(ACTIONS), *_WITHOUT_OPERATION, _ONLY_AT_AWS)}
+_UNGUARDED: Final = ("sts:GetCallerIdentity", "ListNodes")
+"""No policy decides these, because clients need them to connect."""
+GUARDED_ACTIONS: Final = tuple(
+    sorted(
+        {action.lower() for action in _WITHOUT_OPERATION}
+        | {
+            action.lower()
+            for one in OPERATIONS.values()
+            if one.plane is not Plane.OPERATOR and one.name not in _UNGUARDED
+            for action in (one.action, one.destination_action)
+            if action
+        }
+    )
+)
+"""The actions that a guardrail can deny, in lower case."""
+_SIMILAR_SERVICES: Final = frozenset({"dms", "fms", "oam", "ram", "ses", "sms", "sns", "sqs", "tax", "wam"})
+"""AWS's services whose prefix is one edit from one of a region's. `fms:TagResource` exists, for example."""
+_COMMON_STEM: Final = "kms:ReEncrypt"
+_PATTERN_CHARACTERS_MAX: Final = 100
+
+
+def intended_action(pattern: str) -> str:
+    """Returns the action that is one edit from an element of Action that matches none, or "".
+
+    An edit adds, drops or replaces a character, or swaps two neighbours. KMS's may end with `*`.
+    """
+    lower = pattern.lower()
+    stem = lower.removesuffix("*") if lower.startswith("kms:") else lower  # `iam:TagSer*` has actions at AWS.
+    if len(stem) > _PATTERN_CHARACTERS_MAX or "*" in stem or "?" in stem or stem in _BY_LOWER_CASE:
+        return ""
+    if stem.partition(":")[0] in _SIMILAR_SERVICES:
+        return ""
+    near, star = _near_actions(), lower[len(stem) :]
+    similar = sorted({action for each in _shortened(stem) for action in near.get(each, ())})
+    if not similar or (star and any(action.startswith(stem) for action in _BY_LOWER_CASE)):
+        return ""
+    found = (action for action in similar if _is_one_edit(stem, action.lower()) and (star or action != _COMMON_STEM))
+    return next((action + star for action in found), "")
+
+
+def _is_one_edit(typed: str, real: str) -> bool:
+    same = next((at for at, (a, b) in enumerate(zip(typed, real, strict=False)) if a != b), min(len(typed), len(real)))
+    left, right = typed[same:], real[same:]
+    is_swap = left[:2] == right[1::-1] and left[2:] == right[2:]
+    return left != right and (left[1:] in (right, right[1:]) or left == right[1:] or is_swap)
 
 
 def is_mistyped(pattern: str) -> bool:
@@ -21,8 +68,8 @@ def is_mistyped(pattern: str) -> bool:
 
     Other services have many actions that a region lacks, and a policy from AWS may name them.
     """
-    if not pattern.lower().startswith("kms:") and _near_actions().isdisjoint(_shortened(pattern.lower())):
-        return False
+    if not pattern.lower().startswith("kms:"):
+        return bool(intended_action(pattern))
     meter = Meter(READ_STEPS_MAX)
     try:
         matcher = read_actions([pattern], meter)
@@ -37,8 +84,12 @@ def _shortened(text: str) -> set[str]:
 
 
 @cache
-def _near_actions() -> frozenset[str]:
-    return frozenset(each for action in _BY_LOWER_CASE for each in _shortened(action))
+def _near_actions() -> dict[str, list[str]]:
+    near: dict[str, list[str]] = {}
+    for action in (*_BY_LOWER_CASE.values(), _COMMON_STEM):
+        for each in _shortened(action.lower()):
+            near.setdefault(each, []).append(action)
+    return near
 
 
 def suggestion(action: str) -> str:

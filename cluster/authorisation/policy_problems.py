@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from keycluster.cluster.authorisation.action_names import is_mistyped, suggestion
+from keycluster.cluster.authorisation.void_restrictions import void_restrictions
 from keycluster.cluster.policies import Document
 from keycluster.cluster.policies.document import BYTES_MAX, PolicyKind
 from keycluster.cluster.policies.key_warnings import key_warnings
@@ -76,9 +77,18 @@ def warnings_of(text: str, document: Document, claims: CheckSessionClaimsRespons
     """Returns a warning for each action and each condition key that no request has, up to `WARNINGS_MAX` of each."""
     warnings = list(islice(key_warnings(document, claims), WARNINGS_MAX))
     tokens = list(_tokens(text)) if warnings else []
-    return mistyped_actions(text) + tuple(
+    return slips(text, document.kind) + tuple(
         _at(text, _offset(tokens, number, "Condition", key), message[0].upper() + message[1:])
         for number, key, message in warnings
+    )
+
+
+def slips(text: str, kind: PolicyKind) -> tuple[PolicyProblem, ...]:
+    """Returns warnings for a valid policy's unknown actions, and for the void restrictions that were stored earlier."""
+    void = [one for one in void_restrictions(text, kind) if not one.element.endswith("Action")][:WARNINGS_MAX]
+    tokens = list(_tokens(text)) if void else []
+    return mistyped_actions(text) + tuple(
+        _at(text, _offset(tokens, one.number, one.element, one.problem), one.message) for one in void
     )
 
 

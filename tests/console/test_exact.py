@@ -212,14 +212,16 @@ def test_the_next_rotation_has_its_date(account, browser):
 def test_a_mistyped_action_is_named(site, tmp_path):
     account, browser, hint = site.operator, site.log_in(site.operator.root), "kms:Decrpyt (did you mean kms:Decrypt?)"
     key, root = new_key(account), {"Principal": {"AWS": f"arn:aws:iam::{account.id}:root"}}
-    text = policy(allow("kms:*") | root, deny(["kms:Decrpyt", "kms:reencrypt*", "kms:Sing*"]) | root)
+    text = policy(allow("kms:*") | root, allow(["kms:Decrpyt", "kms:reencrypt*", "kms:Sing*"]) | root)
     warnings = browser.get(f"/keys/{key}/policy").submit("Preview changes", policy=text).warnings
     assert [hint in warnings[0], "kms:Sing*" in warnings[1], len(warnings)] == [True, True, 2]
     (tmp_path / "policy.json").write_text(text)
     assert hint in site.region.operate("key", "put-policy", key, str(tmp_path / "policy.json"), "--preview").stdout
     account.user("typist")
     form = browser.get("/identities/users/typist/policy")
-    assert hint in form.submit("Save policy", policy_name="p", document=policy(deny("kms:Decrpyt"))).text
+    assert hint in form.submit("Save policy", policy_name="p", document=policy(allow("kms:Decrpyt"))).text
+    refused = form.submit("Save policy", policy_name="q", document=policy(deny("kms:Decrpyt")))
+    assert (refused.status, "did you mean kms:Decrypt?" in refused.text) == (400, True)
     explained = browser.get("/identities/explain").submit("Explain", principal="typist", action="kms:Decrpyt")
     assert "no such action (did you mean kms:Decrypt?)" in explained.text
 

@@ -107,15 +107,34 @@ async def _delete_holder(kind: str, client: KeyClient, options: _Options) -> Imp
     return await identities.delete_holder(client, kind, options.name, with_parts=options.all)
 
 
-def _with_new_policy(look_up: _Lookup) -> _Lookup:
-    """Adds the risks of the identity policy that the options give. Only a dry run reads it: it may be a pipe."""
+async def _stored_inline(client: KeyClient, options: _Options) -> str | None:
+    try:
+        found = await if_allowed(holder_of(options).call(client, "get_{}_policy", policy_name=options.name))
+    except errors.NoSuchEntityException:
+        return ""
+    return found and found.policy_document
+
+
+async def _stored_managed(client: KeyClient, options: _Options) -> str | None:
+    async def read(arn: str) -> str:
+        version = (await client.iam.get_policy(policy_arn=arn)).policy.default_version_id
+        return (await client.iam.get_policy_version(policy_arn=arn, version_id=version)).policy_version.document or ""
+
+    return await if_allowed(with_policy(client, options.name, read))
+
+
+def _with_new_policy(look_up: _Lookup, stored: Callable[[KeyClient, _Options], Awaitable[str | None]]) -> _Lookup:
+    """Adds the risks of the identity policy that the options give. Only a dry run reads it: it may be a pipe.
+
+    `stored` returns the policy that it replaces, or None if the caller may not read that.
+    """
 
     async def checked(client: KeyClient, options: _Options) -> Impact:
         impact = await look_up(client, options)
         if not options.dry_run:
             return impact
         text = await document_of(client, options)
-        check_new_policy(text, PolicyKind.IDENTITY)
+        check_new_policy(text, PolicyKind.IDENTITY, await stored(client, options))
         warnings = await condition_warnings(client, text, PolicyKind.IDENTITY)
         return replace(impact, risks=(*impact.risks, *identity_policy_risks(text), *warnings))
 
@@ -127,7 +146,9 @@ async def _replace_trust_policy(client: KeyClient, options: _Options) -> Impact:
     if not options.dry_run:
         return impact
     _, account = await whose_account(client)
-    return replace(impact, risks=trust_policy_risks(await trust_policy_of(client, options), account))
+    text = await trust_policy_of(client, options)
+    risks = trust_policy_risks(text, account, impact.previous or None)
+    return replace(impact, risks=(*risks, *await condition_warnings(client, text, PolicyKind.TRUST)))
 
 
 async def _revoke_sessions(client: KeyClient, options: _Options) -> Impact:
@@ -281,8 +302,9 @@ async def _set_guardrail(client: KeyClient, options: _Options) -> Impact:
     impact = await accounts.replace_guardrail(client, is_removed=False)
     if not options.dry_run:  # The file may be a pipe.
         return impact
-    warnings = await condition_warnings(client, read_document(options.policy), PolicyKind.IDENTITY)
-    return replace(impact, risks=tuple(warnings))
+    text = read_document(options.policy)
+    check_new_policy(text, PolicyKind.IDENTITY, impact.previous, is_guardrail=True)
+    return replace(impact, risks=await condition_warnings(client, text, PolicyKind.IDENTITY))
 
 
 async def _reset_key_policy(client: KeyClient, options: _Options) -> Impact:
@@ -307,13 +329,13 @@ LOOKUPS: Final[dict[str, _Lookup]] = {
     "iam group delete": partial(_delete_holder, "group"),
     "iam group remove": lambda client, options: identities.leave_group(client, user=options.user, group=options.name),
     "iam role trust": _replace_trust_policy,
-    "iam policy put": _with_new_policy(_put_inline_policy),
+    "iam policy put": _with_new_policy(_put_inline_policy, _stored_inline),
     "iam policy delete": lambda client, options: identities.delete_inline_policy(
         client, *holder_of(options), policy=options.name
     ),
     "iam managed-policy detach": _detach_policy,
     "iam managed-policy delete": _delete_managed_policy,
-    "iam managed-policy update": _with_new_policy(_replace_managed_policy),
+    "iam managed-policy update": _with_new_policy(_replace_managed_policy, _stored_managed),
     "iam managed-policy set-default": _replace_managed_policy,
     "node remove": _remove_node,
     "iam access-key deactivate": partial(_end_access_key, is_deleted=False),

@@ -125,7 +125,7 @@ def test_a_search_waits_for_the_thread_once_whether_or_not_a_hidden_tag_matches(
 def test_only_a_large_new_key_policy_is_read_in_the_thread(monkeypatch):
     region, jobs = PolicyRegion(), []
     run_jobs_with(monkeypatch, lambda work: jobs.append(work) or work())
-    for statements, count in (([], 0), (largest("IPv6 ranges"), 1)):
+    for statements, count in (([], 0), (largest("IPv6 ranges"), 2)):  # The parser, and then the restrictions.
         region.key(policy=document(statements, "*"))
         assert len(jobs) == count
 

@@ -1,37 +1,20 @@
 """Request handlers for the guardrail, and for resetting a key's policy."""
 
-import json
+from functools import partial
 from typing import Final
 
 import msgspec
 
-from keycluster.cluster.authorisation.assuming import TAG_SESSION
 from keycluster.cluster.authorisation.resolve import key_arn
-from keycluster.cluster.policies.budget import READ_STEPS_MAX, Meter, OverBudget
-from keycluster.cluster.policies.elements import read_actions, strings
+from keycluster.cluster.authorisation.void_restrictions import check_restrictions
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.accounts.guardrail import ResetKeyPolicy, SetGuardrail, load_guardrail
-from keycluster.cluster.schema.iam.instance_profiles import PASS_ROLE
 from keycluster.cluster.schema.keys.records import load_key
-from keycluster.cluster.schema.operation import Plane
-from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.state_machine.accounts.guardrail import check_guardrail
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException, NotFoundException
+from keycluster.cluster.wire.errors import NotFoundException
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
-from keycluster.node.operations.handlers.audit.trails import TRAIL_HANDLERS
-
-_CHECK_STEPS_MAX: Final = 10 * READ_STEPS_MAX
-_UNGUARDED: Final = ("sts:GetCallerIdentity", "ListNodes")
-"""No policy decides these, because clients need them to connect."""
-_OPERATIONS: Final = (*OPERATIONS.values(), *(operation for operation, _, _ in TRAIL_HANDLERS))
-_ACTIONS: Final = frozenset(
-    action.lower()
-    for operation in _OPERATIONS
-    if operation.plane is not Plane.OPERATOR and operation.name not in _UNGUARDED
-    for action in (operation.action, operation.destination_action, PASS_ROLE, TAG_SESSION)
-    if action
-)
 
 
 async def get_guardrail(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
@@ -45,24 +28,11 @@ async def set_guardrail(node: OperatorContext, call: OperatorCall) -> msgspec.St
     """Checks the policy before it proposes it, so that no officers are asked to approve an invalid one."""
     if text := call.request.policy:
         await node.read(lambda view: check_guardrail(view, text, node.context.region_record.version))
-        try:
-            _check_actions(text)
-        except OverBudget:
-            raise LimitExceededException("The guardrail has too many actions with wildcards") from None
+        stored = await node.read(lambda view: load_guardrail(view, node.context.region_record))
+        previous = "" if stored is None else stored.policy
+        await node.compute(partial(check_restrictions, text, PolicyKind.IDENTITY, previous, is_guardrail=True))
     await node.propose(call, SetGuardrail(text or None))
     return admin.SetGuardrailResponse()
-
-
-def _check_actions(text: str) -> None:
-    """Rejects a Deny that could never apply. `apply` can't, because the list of actions grows with each release."""
-    statements, meter = json.loads(text)["Statement"], Meter(_CHECK_STEPS_MAX)
-    for number, statement in enumerate(statements if isinstance(statements, list) else [statements], 1):
-        for pattern in strings(statement.get("Action", [])):
-            matcher = read_actions([pattern], meter)
-            if not any(matcher.matches(action, meter) for action in _ACTIONS):
-                raise MalformedPolicyDocumentException(
-                    f"Statement {number}: {json.dumps(pattern[:100])} matches no action that a guardrail can deny"
-                )
 
 
 async def reset_key_policy(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:

@@ -1,10 +1,13 @@
 """Request handlers that open, name, suspend, resume and close accounts."""
 
+from functools import partial
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.void_restrictions import check_restrictions
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.accounts.lifecycle import (
     ADMINISTRATOR_ROLE,
     CloseAccount,
@@ -32,6 +35,7 @@ async def create_account(node: OperatorContext, call: OperatorCall) -> msgspec.S
     entropy, root_key, role = node.context.entropy, None, None
     account = AccountId(request.account or generate_account_id(entropy))
     if request.trust_policy is not None:
+        await node.compute(partial(check_restrictions, request.trust_policy, PolicyKind.TRUST))
         unique_id = generate_unique_id(IdentityKind.ROLE, entropy)
         role = NewAdministratorRole(request.role_name or ADMINISTRATOR_ROLE, unique_id, request.trust_policy)
     elif request.role_name is not None:

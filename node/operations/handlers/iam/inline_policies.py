@@ -1,8 +1,9 @@
 """Request handlers for the inline policies of users, roles and groups."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.iam.identities import PolicyRecord
 from keycluster.cluster.schema.iam.inline_policies import (
     DeleteGroupPolicy,
@@ -12,14 +13,24 @@ from keycluster.cluster.schema.iam.inline_policies import (
     PutRolePolicy,
     PutUserPolicy,
 )
+from keycluster.cluster.state_machine.iam.targets import Holder
 from keycluster.cluster.wire import iam
 from keycluster.cluster.wire.errors import NoSuchEntityException
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.handlers.iam.pages import sorted_page
 from keycluster.node.operations.handlers.iam.targets import find_role, find_user, targets_of
+from keycluster.node.operations.handlers.restrictions import refuse_void_restrictions
+
+
+def _check(call: Invocation, name: str, text: str, find_holder: Callable[[], Holder]) -> None:
+    def stored() -> str:
+        return next((policy.document for policy in find_holder().policies if policy.name == name), "")
+
+    refuse_void_restrictions(call, text, PolicyKind.IDENTITY, stored)
 
 
 def put_user_policy(call: Invocation, request: iam.PutUserPolicyRequest) -> PutUserPolicy:
+    _check(call, request.policy_name, request.policy_document, lambda: find_user(call, request.user_name))
     return PutUserPolicy(request.user_name, request.policy_name, request.policy_document)
 
 
@@ -28,6 +39,7 @@ def delete_user_policy(call: Invocation, request: iam.DeleteUserPolicyRequest) -
 
 
 def put_role_policy(call: Invocation, request: iam.PutRolePolicyRequest) -> PutRolePolicy:
+    _check(call, request.policy_name, request.policy_document, lambda: find_role(call, request.role_name))
     return PutRolePolicy(request.role_name, request.policy_name, request.policy_document)
 
 
@@ -36,6 +48,7 @@ def delete_role_policy(call: Invocation, request: iam.DeleteRolePolicyRequest) -
 
 
 def put_group_policy(call: Invocation, request: iam.PutGroupPolicyRequest) -> PutGroupPolicy:
+    _check(call, request.policy_name, request.policy_document, lambda: targets_of(call).group(request.group_name))
     return PutGroupPolicy(request.group_name, request.policy_name, request.policy_document)
 
 

@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.iam.managed_policies import (
     POLICY_ID_PREFIX,
     CreatePolicy,
@@ -30,12 +31,14 @@ from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.handlers.iam.aws_policy_names import aws_policy_paths, check_known
 from keycluster.node.operations.handlers.iam.pages import numbered_page, rows_page
 from keycluster.node.operations.handlers.iam.targets import targets_of
+from keycluster.node.operations.handlers.restrictions import refuse_void_restrictions
 
 _AWS_MARKER: Final = "aws:"
 """The prefix of the markers of AWS managed policies, which are listed after the account's own. No name has a colon."""
 
 
 def create_policy(call: Invocation, request: iam.CreatePolicyRequest) -> CreatePolicy:
+    refuse_void_restrictions(call, request.policy_document, PolicyKind.IDENTITY)
     return CreatePolicy(
         policy_name=request.policy_name,
         path=request.path or "/",
@@ -62,6 +65,11 @@ def delete_policy(call: Invocation, request: iam.DeletePolicyRequest) -> DeleteP
 
 
 def create_policy_version(call: Invocation, request: iam.CreatePolicyVersionRequest) -> CreatePolicyVersion:
+    def stored() -> str:
+        policy = find_policy(call, request.policy_arn)
+        return load_version(call.node.view, policy, policy.default_version).document
+
+    refuse_void_restrictions(call, request.policy_document, PolicyKind.IDENTITY, stored)
     return CreatePolicyVersion(request.policy_arn, request.policy_document, bool(request.set_as_default))
 
 

@@ -5,6 +5,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.principal_names import shown_policy
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.iam.identities import HOUR_S, IdentityKind, roles_of
 from keycluster.cluster.schema.iam.roles import (
     CreateRole,
@@ -23,10 +25,12 @@ from keycluster.node.operations.handlers.iam.access_keys import last_use_of
 from keycluster.node.operations.handlers.iam.aws_policy_names import check_known
 from keycluster.node.operations.handlers.iam.pages import named_page
 from keycluster.node.operations.handlers.iam.targets import find_role, partition_of
+from keycluster.node.operations.handlers.restrictions import refuse_void_restrictions
 
 
 def create_role(call: Invocation, request: iam.CreateRoleRequest) -> CreateRole:
     check_known(request.permissions_boundary)
+    refuse_void_restrictions(call, request.assume_role_policy_document, PolicyKind.TRUST)
     return CreateRole(
         role=request.role_name,
         path=request.path or "/",
@@ -44,6 +48,11 @@ def delete_role(call: Invocation, request: iam.DeleteRoleRequest) -> DeleteRole:
 
 
 def update_assume_role_policy(call: Invocation, request: iam.UpdateAssumeRolePolicyRequest) -> UpdateAssumeRolePolicy:
+    def stored() -> str:
+        role = find_role(call, request.role_name)
+        return shown_policy(call.node.view, role.trust_policy, role.trusted)
+
+    refuse_void_restrictions(call, request.policy_document, PolicyKind.TRUST, stored)
     return UpdateAssumeRolePolicy(request.role_name, request.policy_document)
 
 

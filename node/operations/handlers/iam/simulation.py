@@ -48,6 +48,7 @@ from keycluster.cluster.wire.errors import (
 from keycluster.node.issuers.web_identity import verify_for_account
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.slow import authorised_once, load_then_analyse
+from keycluster.node.operations.handlers.restrictions import refuse_void_restrictions
 
 HIDDEN: Final = "the key doesn't exist, or its account doesn't allow it"
 
@@ -193,6 +194,7 @@ def _existing_session(
 
 
 def _session_terms(call: Invocation, request: access.SimulateAccessRequest) -> SessionTermsRecord | None:
+    refuse_void_restrictions(call, request.session_policy, PolicyKind.IDENTITY)
     tags = tuple((request.session_tags or {}).items())
     asked = SessionTermsRecord(request.session_policy or "", request.session_policy_arns or (), tags)
     return session_terms(asked, version=call.node.region_record.version)

@@ -38,7 +38,7 @@ from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.multi_region.problems import lost_copy_of, problems_of
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
-from keycluster.node.operations.handlers.keys.policies import check_new_policy
+from keycluster.node.operations.handlers.keys.policies import authorised_policy, check_new_policy
 from keycluster.node.operations.handlers.keys.tags import checked_tags
 
 WAIT_S_MAX: Final = 3.0
@@ -53,12 +53,10 @@ CROSS_REGION_WRITES: Final = ("ReplicateKey", "UpdatePrimaryRegion")
 def replicate_key(call: Invocation, request: wire.ReplicateKeyRequest) -> ReplicateKey:
     limits.check_description(request.description or "")
     tags = checked_tags(request.tags or ())
-    if request.policy is not None:
-        check_new_policy(call, request.policy)
     # A key stores the default policy as None, and the replica's region compares its new key with this request (M11).
     is_default = request.policy == default_policy(call.caller.account, call.node.region_record.partition)
     bypasses = bool(request.bypass_policy_lockout_safety_check)
-    return ReplicateKey(
+    body = ReplicateKey(
         request.key_id,
         request.replica_region,
         request.description or "",
@@ -67,6 +65,9 @@ def replicate_key(call: Invocation, request: wire.ReplicateKeyRequest) -> Replic
         bypasses,
         call.request_id,
     )
+    if request.policy is not None:  # A replica may copy its primary's statements.
+        check_new_policy(call, request.policy, lambda: authorised_policy(call, request.key_id, body))
+    return body
 
 
 def update_primary_region(call: Invocation, request: wire.UpdatePrimaryRegionRequest) -> UpdatePrimaryRegion:
