@@ -54,6 +54,8 @@ class KeyAccessReport(Shape, frozen=True, kw_only=True):
     """The ways to this key that the region can't list."""
     selected: tuple[str, ...] = ()
     """Each way in which the name in `principal_filter` was understood."""
+    omissions: tuple[str, ...] = ()
+    """Those of `left_out` that may hide access to this key, and not only to a related key in another region."""
 
 
 class PolicyPreview(access.PreviewKeyPolicyResponse, frozen=True, kw_only=True):
@@ -121,18 +123,16 @@ async def key_access(
 
     # Omissions are judged before the filter, because the selected principal may hold a session that couldn't be listed.
     types = {path.type for path in (*_direct_paths(direct), *paths, *escalations)}
+    of_sessions = sessions.left_out if types & {"role", "session", "service"} else ()
+    omissions = (*graph.left_out, *of_sessions, *selection.left_out)
     return KeyAccessReport(
         key_arn=page.key_arn,
         actions=actions,
         principals=tuple(row for row in direct if row.principal in selection.entries),
         paths=tuple(path for path in paths if path.principal in selection.entries),
         escalations=tuple(path for path in escalations if path.principal in selection.entries),
-        left_out=(
-            *graph.left_out,
-            *(sessions.left_out if types & {"role", "session", "service"} else ()),
-            *selection.left_out,
-            *(await _related_keys(client, page.key_arn) if is_multi_region else ()),
-        ),
+        left_out=(*omissions, *(await _related_keys(client, page.key_arn) if is_multi_region else ())),
+        omissions=omissions,
         not_covered=_not_covered(types),
         selected=tuple(selection.meanings),
     )

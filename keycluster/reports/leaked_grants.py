@@ -2,11 +2,13 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import batched, groupby
 
 from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire.admin import REVOKED_GRANTS_MAX, FoundGrant
 from keycluster.cluster.wire.arn import account_of
+from keycluster.reports.bulk_change import BulkChange, Step, step
 from keycluster.reports.impacts import PERMANENT, Impact
 
 Progress = Callable[[str], None]
@@ -50,17 +52,27 @@ async def find_grants(
     return found
 
 
-async def revoke_grants(client: RegionOperations, access_key_id: str, progress: Progress) -> LeakedGrants:
-    """Returns the revoked grants."""
-    await client.revoke_grants_made_by(access_key_id=access_key_id)  # From now on, no grantee can derive another.
+async def revoke_grants(
+    client: RegionOperations, access_key_id: str, progress: Progress, change: BulkChange | None = None
+) -> LeakedGrants:
+    """Returns the revoked grants. `change` has the progress, in case this fails."""
+    change, revoke = change or BulkChange(), partial(client.revoke_grants_made_by, access_key_id=access_key_id)
+    first = step("keep the grants' grantees from deriving further grants", revoke)
+    await change.run([first], then=f"find and revoke the grants that came from {access_key_id}")
     found, done = await find_grants(client, access_key_id, progress), 0
-    for arn, of_key in groupby(found.grants, key=lambda grant: grant.key_arn):
-        for batch in batched((grant.grant_id for grant in of_key), REVOKED_GRANTS_MAX):
-            await client.revoke_grants_made_by(
-                access_key_id=access_key_id, key_id=arn.rpartition("/")[2], grant_ids=batch
-            )
-            done += len(batch)
-            progress(f"Revoked {done:,} grants")
+
+    async def revoke_batch(arn: str, grant_ids: tuple[str, ...]) -> None:
+        nonlocal done
+        await revoke(key_id=arn.rpartition("/")[2], grant_ids=grant_ids)
+        progress(f"Revoked {(done := done + len(grant_ids)):,} grants")
+
+    await change.run(
+        [
+            Step([f"revoke grant {grant_id} of {arn}" for grant_id in batch], partial(revoke_batch, arn, batch))
+            for arn, of_key in groupby(found.grants, key=lambda grant: grant.key_arn)
+            for batch in batched((grant.grant_id for grant in of_key), REVOKED_GRANTS_MAX)
+        ]
+    )
     return found
 
 
@@ -71,4 +83,5 @@ async def revocation_impact(client: RegionOperations, access_key_id: str) -> Imp
         effect=f"Revokes {found.summary}. Their grantees lose that access.",
         undo=PERMANENT,
         risks=found.doubts,
+        omissions=found.doubts,
     )

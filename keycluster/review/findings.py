@@ -76,6 +76,8 @@ class AccessReview(Shape, frozen=True, kw_only=True):
     not_covered: str
     trusted_findings: int = 0
     """The number of findings that are left out because their principal is trusted."""
+    omissions: tuple[str, ...] = ()
+    """Those of `left_out` that may hide a finding in this account and region."""
 
 
 def described(group: KeyGroup) -> str:

@@ -86,6 +86,7 @@ def review_account(
         *((key.arn, key.aliases) for key in snapshot.keys),
         *((k.key_arn, k.aliases) for k in snapshot.unreadable),
     ]
+    omissions = tuple(_omissions(snapshot, thresholds, is_inconsistent=parties.is_inconsistent))
     return AccessReview(
         account=snapshot.account_id,
         region=snapshot.account.region,
@@ -95,7 +96,8 @@ def review_account(
         aliases={arn: names for arn, names in aliases if names},
         findings=tuple(sorted(findings, key=lambda finding: list(KINDS).index(finding.kind))),
         principals=tuple(sorted(principals, key=lambda each: (each.type not in OUTSIDE, -each.count, each.principal))),
-        left_out=tuple(_left_out(snapshot, thresholds, is_inconsistent=parties.is_inconsistent)),
+        left_out=(*omissions, *_out_of_scope(snapshot)),
+        omissions=omissions,
         not_covered=NOT_COVERED,
         trusted_findings=trusted.hidden,
     )
@@ -197,12 +199,8 @@ def _credential_findings(snapshot: Snapshot, thresholds: Thresholds) -> Iterator
             )
 
 
-def _left_out(snapshot: Snapshot, thresholds: Thresholds, *, is_inconsistent: bool) -> Iterator[str]:
-    account, tracked = snapshot.account, snapshot.account.tracking_start_date
-    if count := len(snapshot.unreadable):
-        yield f"{count:,} of {count + len(snapshot.keys):,} keys, whose details you may not read"
-    if count := snapshot.unreadable_users:
-        yield f"the access keys of {count:,} users, which need iam:ListAccessKeys and iam:GetAccessKeyLastUsed"
+def _out_of_scope(snapshot: Snapshot) -> Iterator[str]:
+    account = snapshot.account
     if count := sum(key.summary.multi_region for key in snapshot.keys):
         yield (
             f"other regions' policies and uses of {count:,} multi-Region keys, whose replicas decrypt the same data: "
@@ -210,6 +208,14 @@ def _left_out(snapshot: Snapshot, thresholds: Thresholds, *, is_inconsistent: bo
         )
     if any(one.decision.access == CONDITIONAL for one in (*account.guardrail_for_own, *account.guardrail_for_others)):
         yield "the conditions of the region's guardrail, which may deny conditional access: see `keycluster key access`"
+
+
+def _omissions(snapshot: Snapshot, thresholds: Thresholds, *, is_inconsistent: bool) -> Iterator[str]:
+    account, tracked = snapshot.account, snapshot.account.tracking_start_date
+    if count := len(snapshot.unreadable):
+        yield f"{count:,} of {count + len(snapshot.keys):,} keys, whose details you may not read"
+    if count := snapshot.unreadable_users:
+        yield f"the access keys of {count:,} users, which need iam:ListAccessKeys and iam:GetAccessKeyLastUsed"
     if is_inconsistent:
         yield "policies or groups that changed during the review: run it again"
     if tracked is None:

@@ -107,7 +107,8 @@ def test_a_call_in_two_trails_is_shown_once(audit, company, name):
 
 
 def test_a_caller_that_no_account_has_is_no_all_clear(audit):
-    assert "incomplete: No searched account is known" in audit("query", "--all-accounts", "--caller", "user/nobody").err
+    said = audit("query", "--all-accounts", "--caller", "user/nobody", status=1).err
+    assert "incomplete: No searched account is known" in said
 
 
 @pytest.mark.parametrize("command", ["query", "usage"])

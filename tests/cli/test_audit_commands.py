@@ -175,14 +175,14 @@ def test_a_bill_needs_every_nodes_directory(trail: Path, tmp_path: Path, capsys:
     printed, said = capsys.readouterr()
     assert "Decrypt    4" in printed
     assert "incomplete: Calls at node n2 are missing" in said
-    assert run("audit", "query", trail) == 0
+    assert run("audit", "query", trail) == 1
     assert "incomplete: Calls at node n2 are missing" in capsys.readouterr().err
     assert run("audit", "usage", trail, tmp_path / "idle", *words) == 0
     assert run("audit", "usage", tmp_path / "idle", *words) == 2
 
 
 def test_a_search_of_files_without_the_keys_account(trail: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run("audit", "query", trail, "--key", arn("11111111-2222-4333-8444-555555555555", "200000000001")) == 0
+    assert run("audit", "query", trail, "--key", arn("11111111-2222-4333-8444-555555555555", "200000000001")) == 1
     assert "incomplete: Calls with this key are missing: only the trail of its account" in capsys.readouterr().err
 
 

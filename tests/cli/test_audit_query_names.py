@@ -53,8 +53,9 @@ def trail(tmp_path: Path) -> Path:
 
 
 def query(capsys, *words):
-    assert main(["audit", "query", *map(str, words), "--json", "--oldest-first"]) == 0
-    return [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    status, printed = main(["audit", "query", *map(str, words), "--json", "--oldest-first"]), capsys.readouterr()
+    assert status == ("incomplete: " in printed.err)
+    return [json.loads(line) for line in printed.out.splitlines()]
 
 
 @pytest.mark.slow
@@ -125,8 +126,9 @@ def test_a_filter_that_never_matches_is_an_error(trail, capsys, options, said):
 
 
 def test_an_omission_is_reported_beside_json_too(trail, capsys):
-    assert main(["audit", "query", str(trail), "--key", "alias/orders", "--json"]) == 0
-    assert capsys.readouterr().err.startswith("keycluster: incomplete: Only calls that named alias/orders")
+    assert main(["audit", "query", str(trail), "--key", "alias/orders", "--json"]) == 1
+    [omission] = json.loads(capsys.readouterr().err.splitlines()[-1])["omissions"]
+    assert omission.startswith("Only calls that named alias/orders")
 
 
 @pytest.mark.slow

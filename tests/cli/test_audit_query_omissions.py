@@ -41,8 +41,9 @@ def trail(tmp_path):
 
 
 def query(capsys, *words):
-    assert main(["audit", "query", *map(str, words), "--json"]) == 0
-    return capsys.readouterr()
+    status, printed = main(["audit", "query", *map(str, words), "--json"]), capsys.readouterr()
+    assert status == ("incomplete: " in printed.err)
+    return printed
 
 
 @pytest.mark.parametrize(

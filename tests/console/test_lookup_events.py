@@ -171,7 +171,7 @@ def test_commands_report_the_same_through_the_api_as_on_files(site, damaged, tmp
     (tmp_path / "endpoints.json").write_text(json.dumps(site.region.read() | keys))
     assert main(["audit", "usage", "--dir", str(tmp_path), "--json"]) == 1
     assert main(["audit", "query", "--dir", str(tmp_path), "--json"]) == 1
-    assert re.search(r"until [-\d]+ [:\d]+ UTC\.$", capsys.readouterr().err)
+    assert re.search(r"until [-\d]+ [:\d]+ UTC\.$", capsys.readouterr().err, re.MULTILINE)
 
 
 def test_operators_find_the_custody_changes_of_all_accounts(site, used):

@@ -91,8 +91,9 @@ def is_console_read(record):
 
 
 def run(capsys, *words):
-    assert main([*map(str, words)]) == 0
-    return capsys.readouterr().out
+    status, printed = main([*map(str, words)]), capsys.readouterr()
+    assert status == ("incomplete: " in printed.err)
+    return printed.out
 
 
 @pytest.mark.parametrize("seed", range(SEARCHES))

@@ -95,8 +95,8 @@ def test_a_leaked_keys_grants_are_listed_and_revoked(cli, company):
             stolen = {thief.create_grant(**grant).grant_id for _ in range(3)}
         option = f"--made-by {leaked.access_key_id}"
         assert {one["GrantId"] for one in cli.json(f"grant list {option}")["Grants"]} == stolen
-        status, printed, _ = cli.run(f"grant list {option[:-1]}")
-        assert (status, "has no access key" in printed) == (1, True)
+        status, _, said = cli.run(f"grant list {option[:-1]}")
+        assert (status, "has no access key" in said) == (1, True)
         assert "3 grants" in cli.ok(f"grant revoke {option} --dry-run")
         assert {one["GrantId"] for one in cli.json(f"grant revoke {option}")["Grants"]} == stolen
         assert [one.grant_id for one in acme.list_grants(key_id=key).grants] == [honest]

@@ -57,7 +57,7 @@ def test_a_users_life(shell: Shell, tmp_path: Path) -> None:
     assert shell.says("iam", "whoami", "--endpoints", old) == arn
     assert "no identity-based policy allows" in shell.fails("key", "describe", key, "--endpoints", old)
     shell.says("iam", "policy", "put", "look", "--user", "clerk", "--allow", "kms:DescribeKey", "--on", key)
-    assert key in shell.says("key", "describe", key, "--endpoints", old)
+    assert key in shell.says("key", "describe", key, "--brief", "--endpoints", old)
     shell.says("iam", "access-key", "create", "--user", "clerk", "--save", new)
     assert "AccessKeysPerUser" in shell.fails("iam", "access-key", "create", "--user", "clerk")
     old_id, new_id = (json.loads(file.read_text())["access_key_id"] for file in (old, new))

@@ -145,11 +145,13 @@ def test_delete_all_removes_whatever_blocks_the_deletion(cli):
     assert "old" not in cli.ok("iam group list")
 
 
-def test_a_caller_with_few_permissions_sees_what_it_may(cli):
+def test_a_caller_with_few_permissions_sees_what_it_may(cli, capfd):
     cli.user("fay")
     cli.ok("iam policy put p --user fay --allow iam:GetUser,iam:ListUserPolicies,iam:ListAccessKeys --on *")
-    assert cli.json("iam user describe fay --endpoints fay.json")["Errors"].keys() == {"AttachedPolicies", "Groups"}
-    assert cli.ok("iam access-key list --endpoints fay.json").endswith("?")
+    assert main(["iam", "user", "describe", "fay", "--endpoints", "fay.json", "--json"]) == 1
+    assert json.loads(capfd.readouterr().out)["Errors"].keys() == {"AttachedPolicies", "Groups"}
+    assert main(["iam", "access-key", "list", "--endpoints", "fay.json"]) == 1
+    assert capfd.readouterr().out.endswith("?\n")
     assert len(cli.json("iam access-key list --user fay")["AccessKeyLastUsed"]) == 1
 
 

@@ -84,7 +84,7 @@ def test_session_policies_tags_and_session_tokens_at_the_command_line(region, tm
     assert "GetSessionToken can't call IAM" in shell.fails("iam", "user", "list", "--endpoints", token)
     terms = "--policy", narrow, "--tag", "team=red"
     shell.says("iam", "assume-role", "crew", *terms, "--transitive", "team", "--endpoints", token, "--save", session)
-    shell.says("key", "describe", "alias/cards", "--endpoints", session)
+    shell.says("key", "describe", "alias/cards", "--brief", "--endpoints", session)
     shell.says("iam", "simulate", "role/crew", "kms:DescribeKey", "alias/cards", *terms)
     assert "crew" in shell.fails("iam", "assume-role", "crew", "--policy-arn", "crew", "--endpoints", user)
     access_key_id = json.loads(session.read_text())["access_key_id"]

@@ -9,6 +9,7 @@ from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from keycluster.cluster.schema.iam.roles import UpdateAssumeRolePolicy
 from keycluster.cluster.schema.iam.services import RegisterService
 from keycluster.cluster.schema.iam.sessions import RevokeRoleSessions
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
 from keycluster.cluster.wire.errors import ValidationException
 from keycluster.reports.access_reports import current_exposures, direction, key_access, policy_preview, policy_risks
 from keycluster.review.findings import Thresholds
@@ -200,7 +201,9 @@ def test_a_wider_statement_that_subjects_sessions_to_their_own_policies_is_no_pu
 
 def test_no_value_in_a_condition_hides_public_access(region):
     others = {"StringNotEquals": {"aws:PrincipalAccount": [UNKNOWN_ACCOUNT, ACCOUNT]}}
-    report = RegionClient(region).run(key_access, region.key(ADMIN, allow("kms:Decrypt", "*", Condition=others)))
+    key = region.key()  # Only an earlier release would have accepted the policy.
+    region.change(PutKeyPolicy(key, policy(ADMIN, allow("kms:Decrypt", "*", Condition=others)), True))
+    report = RegionClient(region).run(key_access, key)
     assert "*" in decrypting(report.principals)
 
 

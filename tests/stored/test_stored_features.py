@@ -57,7 +57,8 @@ def region(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoredReg
 
 
 def records(region: StoredRegion, *filters: str) -> list[dict]:
-    printed = region.run(*KEYCLUSTER, "audit", "query", TRAIL, *filters, "--json")
+    """The search may be incomplete, because the trail has rejected calls that were only counted."""
+    printed = region.run(*KEYCLUSTER, "audit", "query", TRAIL, *filters, "--json", may_fail=True)
     return [json.loads(line) for line in printed.splitlines()]
 
 

@@ -87,7 +87,7 @@ SHAPES = {
     "variables ignoring case": Shape(
         _values("StringEqualsIgnoreCase", PAIR + "b", lambda n: f"${{{PAIR}a}}{n}"), {"a": "Ā" * 4_000, "b": "x"}
     ),
-    "variables in resources": Shape(_resources("arn:aws:kms:*:*:alias/${aws:userid}#*")),
+    "variables in resources": Shape(_resources("arn:aws:kms:*:*:key/${aws:userid}#*")),
     "one name in many spellings": Shape(
         _values("StringLike", PAIR + NAME, lambda n: f"*x?{n}*"), dict.fromkeys(SPELLINGS, "xxxxx")
     ),

@@ -37,6 +37,7 @@ def _element(element: str, start: str, strings) -> Build:
         statement = deny(Condition=_NEVER)
         statement.pop(element.removeprefix("Not"), None)
         values = [start + text for text in strings(n)]
+        values += ["arn:aws:kms:*:*:key/none"] * (element == "Resource")  # Otherwise the Deny could never apply.
         return [statement | {element: {"AWS": values} if "Principal" in element else values}]
 
     return build
@@ -73,7 +74,8 @@ def _shapes() -> Iterator[tuple[str, Shape]]:
                 yield f"{written}, {form}", Shape(_condition(written, key, start, strings), context)
     yield "Null", Shape(_condition("Null", PAIR + NAME, "", _TYPED["booleans"]))
     for key in KEYS.values():
-        condition = {f"{ANY}StringLike": {key.name + (key.separator and f"{key.separator}a"): "*!"}}
+        pattern = "*0?0?0?0" if key.name.endswith("Account") else "*!"
+        condition = {f"{ANY}StringLike": {key.name + (key.separator and f"{key.separator}a"): pattern}}
         yield f"statements on {key.name}", Shape(lambda n, condition=condition: [deny(Condition=condition)] * n)
 
 

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.account_names import ACCOUNT_HELP, account_id_of
+from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
@@ -65,7 +66,7 @@ def _days(text: str) -> int:
     return int(text)
 
 
-def _review(options: argparse.Namespace, output: Output) -> int | None:
+def _review(options: argparse.Namespace, output: Output) -> None:
     from keycluster.review.findings import CSV_COLUMNS, Thresholds, csv_rows
     from keycluster.review.report import review_account
     from keycluster.review.snapshot import read_snapshot
@@ -76,7 +77,8 @@ def _review(options: argparse.Namespace, output: Output) -> int | None:
         raise CommandFailed("--principal needs one account: give --account instead of --all-accounts", status=2)
     thresholds = Thresholds(**{name: getattr(options, name) for name in Thresholds.__struct_fields__})
     if options.all_accounts:
-        return _review_all(options, output, thresholds)
+        _review_all(options, output, thresholds)
+        return
 
     async def read(client: KeyClient) -> tuple[Snapshot, list[str]]:
         trust = await _trusted(client, options.trust)
@@ -92,10 +94,10 @@ def _review(options: argparse.Namespace, output: Output) -> int | None:
     else:
         lines = () if output.json else _lines(review, with_keys=options.principal is not None)
         output.result(review, lines=list(map(printable, lines)))
-    return None
+    require_complete(review.omissions)
 
 
-def _review_all(options: argparse.Namespace, output: Output, thresholds: Thresholds) -> int:
+def _review_all(options: argparse.Namespace, output: Output, thresholds: Thresholds) -> None:
     from keycluster.cli.access import region_review
     from keycluster.review.report import review_account
 
@@ -111,7 +113,7 @@ def _review_all(options: argparse.Namespace, output: Output, thresholds: Thresho
     else:
         lines = () if output.json else region_review.region_lines(reviewed, SHOWN_MAX)
         output.result({"Accounts": reviewed}, lines=list(map(printable, lines)))
-    return int(any(one.review is None for one in reviewed))
+    require_complete(f"{one.title}: {text}" for one in reviewed for text in one.omissions)
 
 
 def _write_csv(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
@@ -147,7 +149,8 @@ async def _select(review: AccessReview, options: argparse.Namespace, own: KeyCli
     entries = [each.principal for each in review.principals]
     selection = await resolve_principal(client, name, entries, await LiveSessions.load(client, root))
     principals = tuple(each for each in review.principals if each.principal in selection.entries)
-    return replace(review, principals=principals, left_out=(*review.left_out, *selection.left_out))
+    left_out, omissions = (*review.left_out, *selection.left_out), (*review.omissions, *selection.left_out)
+    return replace(review, principals=principals, left_out=left_out, omissions=omissions)
 
 
 def _lines(review: AccessReview, *, with_keys: bool) -> Iterator[str]:

@@ -1,10 +1,12 @@
 """`keycluster grant …`: creates, lists, revokes and retires grants."""
 
 import argparse
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import keycluster
 from keycluster.cli.common.arguments import context_of
+from keycluster.cli.common.completeness import bulk_change, require_complete
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.key_names import KEY_HELP, with_key
 from keycluster.cli.common.nouns import noun
@@ -97,12 +99,11 @@ def check_target(options: argparse.Namespace) -> None:
         raise CommandFailed(f"give either {'KEY and ID' if len(named) > 1 else 'KEY'}, or --made-by", status=2)
 
 
-def _made_by(options: argparse.Namespace, output: Output, *, revokes: bool) -> int:
-    """The status is 1 if other grants may have come from the access key, or its id may be mistyped."""
+def _made_by(options: argparse.Namespace, output: Output, *, revokes: bool) -> None:
     from keycluster.reports.leaked_grants import find_grants, revoke_grants
 
-    act = revoke_grants if revokes else find_grants
-    with step_progress(is_quiet=output.json) as progress:
+    with bulk_change() as change, step_progress(is_quiet=output.json) as progress:
+        act = partial(revoke_grants, change=change) if revokes else find_grants
         found = with_client(options, lambda client: act(client, options.made_by, progress))
     rows = [
         [grant.key_arn, grant.grant_id, grant.grantee_principal or "-", ", ".join(grant.operations or "-")]
@@ -114,17 +115,17 @@ def _made_by(options: argparse.Namespace, output: Output, *, revokes: bool) -> i
         value={"Grants": found.grants, "Unknown": found.unknown, "IsKnown": found.is_known},
     )
     if not output.json:
-        done = f"{'revoked' if revokes else 'found'} {found.summary}"
-        print(done, *(f"incomplete: {doubt}" for doubt in found.doubts), sep="\n")
-    return int(bool(found.doubts))
+        print(f"{'revoked' if revokes else 'found'} {found.summary}")
+    require_complete(found.doubts)
 
 
-def _list(options: argparse.Namespace, output: Output) -> int | None:
+def _list(options: argparse.Namespace, output: Output) -> None:
     check_target(options)
     if options.made_by is not None:
         if options.search is not None:
             raise CommandFailed("--search needs KEY", status=2)
-        return _made_by(options, output, revokes=False)
+        _made_by(options, output, revokes=False)
+        return
     from keycluster.reports.text_search import grant_text, matcher
 
     is_match = matcher(options.search or "")
@@ -145,7 +146,6 @@ def _list(options: argparse.Namespace, output: Output) -> int | None:
         for grant in grants
     ]
     output.table(["GRANT", "FOR", "OPERATIONS", "CONTEXT", "NAME"], rows, value={"Grants": grants})
-    return None
 
 
 def _constraint(constraints: Any) -> str:
@@ -157,13 +157,13 @@ def _constraint(constraints: Any) -> str:
     return f"only {pairs}" if exact is not None else f"with {pairs}" if pairs else "any"
 
 
-def _revoke(options: argparse.Namespace, output: Output) -> int | None:
+def _revoke(options: argparse.Namespace, output: Output) -> None:
     check_target(options)
     if options.made_by is not None:
-        return _made_by(options, output, revokes=True)
+        _made_by(options, output, revokes=True)
+        return
     with_key(options, lambda client, key: client.revoke_grant(key_id=key, grant_id=options.grant_id))
     output.result({"GrantId": options.grant_id}, lines=[f"grant {options.grant_id} is revoked"])
-    return None
 
 
 def _retire(options: argparse.Namespace, output: Output) -> None:

@@ -38,8 +38,8 @@ def list_access_keys(options: argparse.Namespace, output: Output) -> None:
         [key.access_key_id, key.user_name, key.status, when(key.create_date), _use(uses.get(key.access_key_id))]
         for key in keys
     ]
-    value = {"AccessKeyMetadata": keys, "AccessKeyLastUsed": uses, **lists.json}
-    output.table(["ACCESS KEY", "USER", "STATE", "CREATED", "LAST USED"], rows, value=value)
+    value = {"AccessKeyMetadata": keys, "AccessKeyLastUsed": uses}
+    lists.report(output, ["ACCESS KEY", "USER", "STATE", "CREATED", "LAST USED"], rows, value)
 
 
 async def _last_uses(client: KeyClient, keys: list[Any]) -> list[tuple[str, Any]]:

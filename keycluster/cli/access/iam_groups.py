@@ -3,9 +3,11 @@
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from keycluster.cli.access.iam_holders import Holder, OptionalLists, all_pages
+from keycluster.cli.access.iam_holders import Holder, OptionalLists, all_pages, departure
+from keycluster.cli.common.completeness import bulk_change
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.reports.bulk_change import Step
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -60,8 +62,8 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
         *lists.rows("policies", "PolicyNames", inline),
         *lists.rows("managed policies", "AttachedPolicies", [policy.policy_arn for policy in attached]),
     ]
-    value = {"Group": group, "Users": users, "PolicyNames": inline, "AttachedPolicies": attached, **lists.json}
-    output.table(["", ""], rows, value=value)
+    value = {"Group": group, "Users": users, "PolicyNames": inline, "AttachedPolicies": attached}
+    lists.report(output, ["", ""], rows, value)
 
 
 async def _users(client: KeyClient, name: str) -> list[Any]:
@@ -97,12 +99,13 @@ def _remove(options: argparse.Namespace, output: Output) -> None:
 
 def _delete(options: argparse.Namespace, output: Output) -> None:
     async def act(client: KeyClient) -> None:
+        group, steps = Holder("group", options.name), list[Step]()
         if options.all:
             # Users go first, so that none keeps an Allow of the group after a Deny has been removed.
-            for user in await _users(client, options.name):
-                await client.iam.remove_user_from_group(group_name=options.name, user_name=user.user_name)
-            await Holder("group", options.name).remove_policies(client)
-        await client.iam.delete_group(group_name=options.name)
+            steps += (departure(client, user.user_name, group.name) for user in await _users(client, group.name))
+            steps += await group.policy_removals(client)
+        await change.run([*steps, group.deletion(client)])
 
-    with_client(options, act)
+    with bulk_change() as change:
+        with_client(options, act)
     output.result({"GroupName": options.name}, lines=[f"group {options.name} is deleted"])

@@ -7,8 +7,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import keycluster
-from keycluster.cli.common.output import CommandFailed, printable
+from keycluster.cli.common.completeness import require_complete
+from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.policy_documents import whose_account
+from keycluster.reports.bulk_change import Step, step
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -42,14 +44,27 @@ class Holder(NamedTuple):
     async def attached_policies(self, client: KeyClient) -> list[Any]:
         return await all_pages(client.paginate(self.call, client, "list_attached_{}_policies"), "attached_policies")
 
-    async def remove_policies(self, client: KeyClient) -> None:
-        """Detaches the managed policies and deletes the inline ones."""
+    async def policy_removals(self, client: KeyClient) -> list[Step]:
+        """Returns the steps that detach the managed policies and delete the inline ones."""
         attached = await OptionalLists().read("AttachedPolicies", self.attached_policies(client))
-        inline = await self.inline_policies(client)
-        for policy in attached:
-            await self.call(client, "detach_{}_policy", policy_arn=policy.policy_arn)
-        for name in inline:
-            await self.call(client, "delete_{}_policy", policy_name=name)
+        return [
+            *(self.detachment(client, policy.policy_arn) for policy in attached),
+            *(
+                step(f"delete policy {name} of {self}", self.call, client, "delete_{}_policy", policy_name=name)
+                for name in await self.inline_policies(client)
+            ),
+        ]
+
+    def detachment(self, client: KeyClient, arn: str) -> Step:
+        return step(f"detach {arn} from {self}", self.call, client, "detach_{}_policy", policy_arn=arn)
+
+    def deletion(self, client: KeyClient) -> Step:
+        return step(f"delete {self}", self.call, client, "delete_{}")
+
+
+def departure(client: KeyClient, user: str, group: str) -> Step:
+    remove = client.iam.remove_user_from_group
+    return step(f"remove user {user} from group {group}", remove, group_name=group, user_name=user)
 
 
 def add_holder_options(parser: argparse.ArgumentParser, help_text: str) -> None:
@@ -83,9 +98,10 @@ class OptionalLists:
         for number, line in enumerate(shown):
             yield ["" if number else label, line]
 
-    @property
-    def json(self) -> dict[str, Any]:
-        return {"Errors": self.errors} if self.errors else {}
+    def report(self, output: Output, columns: list[str], rows: list[list[str]], value: dict[str, Any]) -> None:
+        """Prints the command's result. Raises Incomplete if it lacks a list."""
+        output.table(columns, rows, value=value | ({"Errors": self.errors} if self.errors else {}))
+        require_complete(f"{name} can't be read: {code}" for name, code in self.errors.items())
 
 
 def warn_if_empty(arn: str) -> None:

@@ -6,8 +6,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from keycluster.cli.access.iam_holders import POLICY, Holder, OptionalLists, all_pages, with_policy
+from keycluster.cli.access.iam_holders import POLICY, Holder, OptionalLists, all_pages, departure, with_policy
 from keycluster.cli.access.iam_tags import add_tag_commands, add_tag_option, tag_lines, tags_of
+from keycluster.cli.common.completeness import bulk_change
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.policy_documents import (
@@ -19,6 +20,7 @@ from keycluster.cli.common.policy_documents import (
     whole_arn,
     whose_account,
 )
+from keycluster.reports.bulk_change import Step, step
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -98,7 +100,7 @@ def describe_user(options: argparse.Namespace, output: Output) -> None:
         *lists.rows("groups", "Groups", [group.group_name for group in found["Groups"]]),
         *(["access key", f"{key.access_key_id}, {key.status}, {when(key.create_date)}"] for key in keys),
     ]
-    output.table(["", ""], rows, value=found | lists.json)
+    lists.report(output, ["", ""], rows, found)
 
 
 def update_user(options: argparse.Namespace, output: Output) -> None:
@@ -118,17 +120,18 @@ def update_user(options: argparse.Namespace, output: Output) -> None:
 
 def delete_user(options: argparse.Namespace, output: Output) -> None:
     async def act(client: KeyClient) -> None:
-        iam, name = client.iam, options.name
+        user, delete_key, steps = Holder("user", options.name), client.iam.delete_access_key, list[Step]()
         if options.all:
             # Access keys go first, so that the user can't use an Allow after a Deny has been removed.
-            for key in await user_access_keys(client, name):
-                await iam.delete_access_key(access_key_id=key.access_key_id, user_name=name)
-            for group in await OptionalLists().read("Groups", _groups(client, name)):
-                await iam.remove_user_from_group(group_name=group.group_name, user_name=name)
-            await Holder("user", name).remove_policies(client)
-        await iam.delete_user(user_name=name)
+            for key in (each.access_key_id for each in await user_access_keys(client, user.name)):
+                steps.append(step(f"delete access key {key}", delete_key, access_key_id=key, user_name=user.name))
+            groups = await OptionalLists().read("Groups", _groups(client, user.name))
+            steps += (departure(client, user.name, group.group_name) for group in groups)
+            steps += await user.policy_removals(client)
+        await change.run([*steps, user.deletion(client)])
 
-    with_client(options, act)
+    with bulk_change() as change:
+        with_client(options, act)
     output.result({"UserName": options.name}, lines=[f"user {options.name} is deleted"])
 
 
@@ -282,7 +285,7 @@ def describe_role(options: argparse.Namespace, output: Output) -> None:
         *_permission_rows(role, found, lists),
         ["trusts", " ".join(role.assume_role_policy_document.split())],
     ]
-    output.table(["", ""], rows, value=found | lists.json)
+    lists.report(output, ["", ""], rows, found)
 
 
 def update_role(options: argparse.Namespace, output: Output) -> None:
@@ -305,20 +308,22 @@ def delete_role(options: argparse.Namespace, output: Output) -> None:
     async def act(client: KeyClient) -> None:
         from keycluster.client.errors import DeleteConflictException
 
-        iam, role = client.iam, options.name
-        if options.all:
-            await Holder("role", role).remove_policies(client)
+        role, remove = Holder("role", options.name), client.iam.remove_role_from_instance_profile
+        await change.run(await role.policy_removals(client) if options.all else [], then=f"delete {role}")
         try:
-            await iam.delete_role(role_name=role)
+            await change.run([role.deletion(client)])
         except DeleteConflictException:  # Only a role that is in an instance profile needs the further permissions.
             if not options.all:
                 raise
-            async for page in client.paginate(iam.list_instance_profiles_for_role, role_name=role):
-                for name in (profile.instance_profile_name for profile in page.instance_profiles):
-                    await iam.remove_role_from_instance_profile(instance_profile_name=name, role_name=role)
-            await iam.delete_role(role_name=role)
+            pages = client.paginate(client.iam.list_instance_profiles_for_role, role_name=role.name)
+            steps = [
+                step(f"remove {role} from profile {name}", remove, instance_profile_name=name, role_name=role.name)
+                for name in (each.instance_profile_name for each in await all_pages(pages, "instance_profiles"))
+            ]
+            await change.run([*steps, role.deletion(client)])
 
-    with_client(options, act)
+    with bulk_change() as change:
+        with_client(options, act)
     output.result({"RoleName": options.name}, lines=[f"role {options.name} is deleted, and its sessions are revoked"])
 
 

@@ -17,9 +17,11 @@ from keycluster.cli.access.iam_holders import (
 )
 from keycluster.cli.access.iam_policies import add_document_options, document_of
 from keycluster.cli.access.iam_tags import add_tag_commands, add_tag_option, tag_lines, tags_of
+from keycluster.cli.common.completeness import bulk_change
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.policy_documents import warn_of_unknown_keys
+from keycluster.reports.bulk_change import Step, step
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -136,7 +138,7 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
         name: [{f"{holder.kind.title()}Name": holder.name} for holder in found]
         for name, found in (("AttachedTo", attached), ("BoundaryOf", bounded))
     }
-    output.table(["", ""], rows, value={"Policy": policy, "Versions": versions, **holders, **lists.json})
+    lists.report(output, ["", ""], rows, {"Policy": policy, "Versions": versions, **holders})
 
 
 async def _versions(client: KeyClient, arn: str) -> list[Any]:
@@ -206,16 +208,17 @@ def _delete(options: argparse.Namespace, output: Output) -> None:
         return
 
     async def act(client: KeyClient, arn: str) -> None:
-        if options.all and ":iam::aws:" not in arn:  # Deleting one of AWS's fails, so it must stay attached.
-            await _free(client, arn)
-        await client.iam.delete_policy(policy_arn=arn)
+        is_freed = options.all and ":iam::aws:" not in arn  # Deleting one of AWS's fails, so it must stay attached.
+        steps = await _freeing(client, arn) if is_freed else []
+        await change.run([*steps, step(f"delete {arn}", client.iam.delete_policy, policy_arn=arn)])
 
-    _, arn = _on_policy(options, act)
+    with bulk_change() as change:
+        _, arn = _on_policy(options, act)
     output.result({"PolicyArn": arn}, lines=[f"policy {options.name} is deleted"])
 
 
-async def _free(client: KeyClient, arn: str) -> None:
-    """Detaches a policy and deletes its other versions. Raises CommandFailed, with no change, if it is a boundary."""
+async def _freeing(client: KeyClient, arn: str) -> list[Step]:
+    """Returns the steps that detach a policy and delete its other versions. Raises CommandFailed for a boundary."""
     if bounded := await _holders(client, arn, BOUNDARY):
         first = bounded[0]
         raise CommandFailed(
@@ -223,8 +226,9 @@ async def _free(client: KeyClient, arn: str) -> None:
             code="DeleteConflictException",
             hint=f"`keycluster iam {first.kind} update {first.name} --no-boundary` removes the boundary",
         )
-    for holder in await _holders(client, arn, ATTACHED):
-        await holder.call(client, "detach_{}_policy", policy_arn=arn)
-    for version in await _versions(client, arn):
-        if not version.is_default_version:
-            await client.iam.delete_policy_version(policy_arn=arn, version_id=version.version_id)
+    others = [version.version_id for version in await _versions(client, arn) if not version.is_default_version]
+    delete = client.iam.delete_policy_version
+    return [
+        *(holder.detachment(client, arn) for holder in await _holders(client, arn, ATTACHED)),
+        *(step(f"delete version {one} of {arn}", delete, policy_arn=arn, version_id=one) for one in others),
+    ]

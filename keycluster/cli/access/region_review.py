@@ -23,6 +23,10 @@ class ReviewedAccount(Shape, frozen=True, kw_only=True):
     """The reason why there is no review."""
 
     @property
+    def omissions(self) -> tuple[str, ...]:
+        return (self.failure or "",) if self.review is None else self.review.omissions
+
+    @property
     def title(self) -> str:
         return f"{self.name} ({self.account})" if self.name else self.account
 

@@ -37,7 +37,7 @@ def search_region(
         check_key(request.key)
     kept = None if limit is None else limit + (print_record is None)  # One more shows that there are more.
     count = math.inf if kept is None or options.oldest_first else kept
-    events, failed = deque[TrailEvent](maxlen=kept), list[str]()
+    events = deque[TrailEvent](maxlen=kept)
     prints = print_record is not None and not request.group_by_caller
 
     def take(event: TrailEvent) -> None:
@@ -48,7 +48,7 @@ def search_region(
 
     async def act(client: KeyClient) -> SearchResult:
         if request.in_all_accounts:
-            return await _AllAccounts(client, request, failed).search(take, count, prints=prints)
+            return await _AllAccounts(client, request).search(take, count, prints=prints)
         account = await one_in_region(client, options.account) if options.account else Account("", is_own=True)
         try:
             return await _search_one(client, account, request, take, count=count, prints=prints)
@@ -61,7 +61,7 @@ def search_region(
     if print_record is not None:
         for event in result.events:
             print_record(event.cloud_trail_event.encode())
-    return Outcome(result, len(events) > len(result.events), {}, result.completeness, bool(failed))
+    return Outcome(result, len(events) > len(result.events), {}, result.completeness)
 
 
 async def _search_one(
@@ -97,11 +97,11 @@ class _Searched:
 class _AllAccounts:
     """Merges the accounts' searches. A node searches one page at a time, so this asks for one at a time."""
 
-    def __init__(self, client: KeyClient, request: LookupEventsRequest, failed: list[str]) -> None:
-        """`failed` receives an omission for each account that couldn't be read."""
+    def __init__(self, client: KeyClient, request: LookupEventsRequest) -> None:
         self._client = client
         self._request = request
-        self._failed = failed
+        self._failed: list[str] = []
+        """An omission for each account that couldn't be read."""
         self._failures = Failures()
 
     async def search(self, take: Take, count: float, *, prints: bool) -> SearchResult:

@@ -6,8 +6,9 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.arguments import moment_of
+from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.output import CommandFailed, Output, reason
-from keycluster.cli.common.trail_files import MISTAKEN, add_places, open_sources, readings
+from keycluster.cli.common.trail_files import MISTAKEN, add_places, open_sources, readings, unreadable_files
 
 if TYPE_CHECKING:
     from keycluster.node.audit_tools.reading.sources import Source
@@ -30,7 +31,7 @@ def add_to(audit: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser.set_defaults(run=_summarise)
 
 
-def _summarise(options: argparse.Namespace, output: Output) -> int:
+def _summarise(options: argparse.Namespace, output: Output) -> None:
     from keycluster.node.audit.summaries.layout import closure_name, folder_of
     from keycluster.node.audit_tools.summarising import Summariser, close_past, days_of
 
@@ -60,7 +61,7 @@ def _summarise(options: argparse.Namespace, output: Output) -> int:
         {"files": count, "file_summaries": written.files, "day_summaries": written.days},
         lines=[f"audit files: {count:,}; new file summaries: {written.files:,}; new day summaries: {written.days:,}"],
     )
-    return progress.report(output)
+    require_complete(unreadable_files(progress.unreadable))
 
 
 def _check_owner(source: Source) -> None:

@@ -10,8 +10,9 @@ from typing import Any, Final, NamedTuple
 
 from keycluster.cli.audit.accounts import Account
 from keycluster.cli.audit.usage_sources import Report
+from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.output import Output, printable
-from keycluster.cli.common.trail_files import report_unreadable
+from keycluster.cli.common.trail_files import unreadable_files
 from keycluster.node.audit_tools.reading.prices import Bill
 from keycluster.node.audit_tools.reading.usage import Usage
 from keycluster.reports.csv_cells import csv_cell
@@ -35,9 +36,7 @@ def print_report(report: Report, output: Output, *, is_csv: bool, by_owner: bool
         _print_tables(report.usage, report.bill, output)
     for remark in () if output.json else report.remarks:
         print(f"note: {printable(remark)}", file=sys.stderr if is_csv else sys.stdout)
-    for omission in report.omissions:
-        print(f"keycluster: incomplete: {printable(omission)}", file=sys.stderr)
-    report_unreadable(report.unreadable, output)
+    require_complete([*report.omissions, *unreadable_files(report.unreadable)])
 
 
 class _Sums(NamedTuple):
@@ -90,9 +89,8 @@ class AllReports:
         more = [f"--json has {len(notes) - NOTES_MAX:,} more notes"] if len(notes) > NOTES_MAX else []
         for note in (*notes[:NOTES_MAX], *more):
             print(f"note: {printable(note)}", file=sys.stderr)
-        for omission, accounts in self._omissions.items():
-            print(f"keycluster: incomplete: {printable(f'{_named(accounts)}: {omission}')}", file=sys.stderr)
-        report_unreadable(self._unreadable, self._output)
+        omissions = (f"{_named(accounts)}: {omission}" for omission, accounts in self._omissions.items())
+        require_complete([*omissions, *unreadable_files(self._unreadable)])
 
     def _print_overview(self) -> None:
         """The accounts with the most calls come first."""

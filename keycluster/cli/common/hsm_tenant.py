@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from keycluster.cli.common.approval_files import collect_approvals
+from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
 from keycluster.cli.common.secret_input import read_secret_variants
 from keycluster.cluster.crypto.approvals import ApprovalFailed
@@ -85,9 +86,14 @@ def warn(text: str) -> None:
     print(f"warning: {printable(text)}", file=sys.stderr)
 
 
+def missing_members(missing: Mapping[NodeId, str]) -> tuple[str, ...]:
+    """Returns an omission for each member that didn't respond. It may have updates that no other has."""
+    return tuple(f"{node} is missing from this result: {why}" for node, why in missing.items())
+
+
 def warn_of_missing(missing: Mapping[NodeId, str]) -> None:
-    for node, why in missing.items():
-        warn(f"{node} is missing from this result: {why}")
+    """Raises Incomplete unless all members responded."""
+    require_complete(missing_members(missing))
 
 
 def unless_at(missing: Mapping[NodeId, str]) -> str:

@@ -3,13 +3,29 @@
 import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 from unicodedata import east_asian_width
 
 from keycluster.cluster.command_failure import CommandFailed, print_failure, printable, reason
 
-__all__ = ["CommandFailed", "Output", "printable", "reason", "when"]
+__all__ = ["CommandFailed", "DetailedFailure", "Output", "printable", "reason", "when"]
+
+
+class DetailedFailure(CommandFailed):
+    """A failure with named lists, which are members of its JSON object, or else lines before its message."""
+
+    def __init__(self, message: str, details: Mapping[str, Sequence[str]], **fields: Any) -> None:
+        super().__init__(message, **fields)
+        self.details = details
+
+    def lines(self) -> Iterator[str]:
+        yield from (f"{name}: {item}" for name, items in self.details.items() for item in items)
+        counts = ", ".join(f"{len(items):,} {name}" for name, items in self.details.items())
+        yield f"keycluster: {': '.join(filter(None, (self.code, self.message)))} ({counts})"
+        if self.hint:
+            yield f"  hint: {self.hint}"
 
 
 class Output:
@@ -35,7 +51,15 @@ class Output:
             print(line)
 
     def error(self, failure: CommandFailed) -> None:
-        print_failure(failure, as_json=self.json)
+        if not isinstance(failure, DetailedFailure):
+            print_failure(failure, as_json=self.json)
+            return
+        with suppress(AttributeError, OSError):  # The result comes first, unless standard output is closed.
+            sys.stdout.flush()
+        if self.json:
+            print(json.dumps({"error": failure.message, "code": failure.code, **failure.details}), file=sys.stderr)
+        else:
+            print(*map(printable, failure.lines()), sep="\n", file=sys.stderr)
 
 
 def _aligned(columns: Sequence[str], rows: Sequence[Sequence[str]], *, bold: bool) -> Iterator[str]:

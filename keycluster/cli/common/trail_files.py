@@ -3,13 +3,13 @@
 import argparse
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.connection import ENDPOINTS_VARIABLE, add_connection_options
-from keycluster.cli.common.output import CommandFailed, Output, reason
+from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.progress import Show, file_progress
 
 if TYPE_CHECKING:
@@ -171,15 +171,10 @@ class ReadProgress:
     def cannot_read(self, file: TrailFile, why: str) -> None:
         self.unreadable[file.place] = why
 
-    def report(self, output: Output) -> int:
-        return report_unreadable(self.unreadable, output)
 
-
-def report_unreadable(unreadable: dict[str, str], output: Output) -> int:
-    """Prints a line for each file that can't be read. Returns the command's exit status."""
-    for place, why in unreadable.items():
-        output.error(CommandFailed(f"{place}: {why}"))
-    return 1 if unreadable else 0
+def unreadable_files(reasons: Mapping[str, str]) -> list[str]:
+    """Returns an omission for each file that can't be read, given the reasons by location."""
+    return [f"{place}: {why}" for place, why in reasons.items()]
 
 
 @contextmanager

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.parser import RootParser, commands_with
 
@@ -76,6 +77,7 @@ def _print_dry_run(impact: Impact, options: argparse.Namespace, output: Output) 
     lines = [f"target: {impact.target}", f"effect: {impact.effect}", *_notes(impact, options)]
     lines += [*(f"warning: {warning}" for warning in impact.warnings), "dry run: nothing was changed"]
     output.result(value, lines=list(map(printable, lines)))
+    require_complete(impact.omissions)
 
 
 def _notes(impact: Impact, options: argparse.Namespace) -> Iterator[str]:

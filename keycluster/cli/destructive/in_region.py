@@ -88,12 +88,14 @@ async def _put_key_policy(client: KeyClient, options: _Options) -> Impact:
         return impact
     preview = await if_allowed(policy_preview(client, key, read_document(options.policy)))
     if preview is None:
-        return replace(impact, risks=("The new policy wasn't checked: `--preview` names the missing permission.",))
+        unchecked = ("The new policy wasn't checked: `--preview` names the missing permission.",)
+        return replace(impact, risks=unchecked, omissions=unchecked)
     if preview.error is not None:
         raise CommandFailed(f"{options.policy}, line {preview.error.line}: {preview.error.message}")
     effect = f"{impact.effect} `--preview` lists who gains and who loses access."
     warnings = (f"Line {warning.line}: {warning.message}." for warning in preview.warnings)
-    return replace(impact, effect=effect, risks=(*policy_risks(preview), *warnings, *preview.left_out))
+    risks = (*policy_risks(preview), *warnings, *preview.left_out)
+    return replace(impact, effect=effect, risks=risks, omissions=preview.left_out)
 
 
 async def _move_alias(client: KeyClient, options: _Options) -> Impact:

@@ -16,6 +16,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
+from keycluster.cli.common.completeness import bulk_change, require_complete
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import open_source, written
 from keycluster.cli.common.hsm_tenant import report_change, warn
@@ -189,11 +190,8 @@ def _print_created(key: ObjectInfo, output: Output) -> None:
 def run_list(options: argparse.Namespace, output: Output) -> None:
     with _client(options, logs_in=False) as client:
         listing = client.listing()
-    if not listing.is_complete:
-        if not listing.objects:
-            raise CommandFailed(INCOMPLETE_TEXT)
-        warn(INCOMPLETE_TEXT)
     print_objects(listing.objects, output)
+    require_complete([] if listing.is_complete else [INCOMPLETE_TEXT])
 
 
 def print_objects(objects: Sequence[ObjectInfo], output: Output) -> None:
@@ -313,14 +311,20 @@ def _share(options: argparse.Namespace, output: Output, *, is_shared: bool) -> i
 
 
 def run_delete(options: argparse.Namespace, output: Output) -> int:
-    with _client(options) as client:
+    def delete(name: bytes) -> Spread:
+        spread = client.delete(name)
+        change.finish(f"delete {name.hex()}")
+        return spread
+
+    with bulk_change() as change, _client(options) as client:
         listing = client.listing()
         if name := _unlisted_name(listing.objects, options.key):
             names = [name]
         else:
             key = _find(listing, options.key, or_certificate=True)
             names = [each.name for each in (key, *_destroyable(_certificates_of(key, listing.objects)))]
-        missing = _revoke(client.delete, names, "delete {}")
+        change.plan(f"delete {name.hex()}" for name in names)
+        missing = _revoke(delete, names, "delete {}")
     return report_change(output, {"Deleted": [name.hex() for name in names]}, [f"{options.key} is deleted"], missing)
 
 

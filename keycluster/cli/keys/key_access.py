@@ -6,6 +6,7 @@ import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
+from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.connection import refused
 from keycluster.cli.common.key_names import with_key
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
@@ -72,6 +73,7 @@ def show_access(options: argparse.Namespace, output: Output) -> None:
     lines += textwrap.wrap(f"Never listed: {report.not_covered}.", WIDTH)
     selected = [f"selected: {meaning}" for meaning in report.selected]
     output.result(report, lines=list(map(printable, (*selected, *lines))))
+    require_complete(report.omissions)
 
 
 def show_preview(options: argparse.Namespace, output: Output, text: str) -> None:
@@ -98,6 +100,7 @@ def show_preview(options: argparse.Namespace, output: Output, text: str) -> None
     lines += [f"NOT CHECKED: {text}" for text in preview.left_out]
     lines += [*_calls(calls), f"preview only: the policy of {name} is unchanged"]
     output.result({"Preview": preview, "Risks": risks, "RecentCalls": calls}, lines=list(map(printable, lines)))
+    require_complete((*preview.left_out, *calls.unchecked))
 
 
 def malformed(options: argparse.Namespace, text: str, error: KmsError) -> CommandFailed:

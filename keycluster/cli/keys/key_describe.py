@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import keycluster
+from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.key_kinds import EXTERNAL, algorithms_of, expiry_of
 from keycluster.cli.common.key_names import all_aliases
@@ -19,8 +20,10 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire import operations as wire
 
 GRANTS_MAX: Final = 100
-"""Only one page is fetched. A key may have 50,000 grants; `grant list` shows them all."""
+"""The table counts only one page, because a key may have 50,000 grants."""
 GRANT_LINES_MAX: Final = 10
+_INAPPLICABLE: Final = ("UnsupportedOperationException", "KMSInvalidStateException")
+"""The errors for a part that this type of key, or a key in this state, doesn't have."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +43,8 @@ def describe(options: argparse.Namespace, output: Output) -> None:
         key = (await client.describe_key(key_id=options.key)).key_metadata
         for part in () if options.brief else _PARTS:
             try:
-                found[part.json_key] = await part.fetch(client, key.arn or key.key_id)
+                fetch = _all_grants if output.json and part.json_key == "Grants" else part.fetch
+                found[part.json_key] = await fetch(client, key.arn or key.key_id)
             except keycluster.errors.KmsError as refusal:
                 errors[part.json_key] = refusal.code
         return key
@@ -57,6 +61,7 @@ def describe(options: argparse.Namespace, output: Output) -> None:
     if (grants := found.get("Grants")) is not None:
         found |= {"Grants": grants.grants, "GrantsTruncated": grants.truncated}
     output.table(["", ""], rows, value={"KeyMetadata": key, **found, **({"Errors": errors} if errors else {})})
+    require_complete(f"{name} can't be read: {code}" for name, code in errors.items() if code not in _INAPPLICABLE)
 
 
 def _metadata_rows(key: wire.KeyMetadata) -> Iterator[list[str]]:
@@ -88,6 +93,13 @@ async def _aliases(client: KeyClient, arn: str) -> list[str]:
 
 async def _tags(client: KeyClient, arn: str) -> tuple[Tag, ...]:
     return (await client.list_resource_tags(key_id=arn)).tags  # One page holds the maximum of 50 tags.
+
+
+async def _all_grants(client: KeyClient, arn: str) -> wire.ListGrantsResponse:
+    from msgspec.structs import replace
+
+    pages = [page async for page in client.paginate(client.list_grants, key_id=arn, limit=GRANTS_MAX)]
+    return replace(pages[-1], grants=tuple(grant for page in pages for grant in page.grants))
 
 
 def _rotation_lines(status: wire.GetKeyRotationStatusResponse) -> list[str]:

@@ -26,6 +26,8 @@ class Impact:
     previous: str = ""
     """The policy that the step removes."""
     risks: tuple[str, ...] = ()
+    omissions: tuple[str, ...] = ()
+    """The checks that couldn't be made, so that risks may be missing."""
     state: object = None
     """The stored values that the description rests on. If they change, it is out of date."""
     is_lockout: bool = False

@@ -135,6 +135,7 @@ async def change_alias(
     key, verb = metadata and metadata.key_id, "create" if to is None else "update"
     effect = f"Requests that name {alias} fail. The key itself stays."
     risks: tuple[str, ...] = ()
+    omissions: tuple[str, ...] = ()
     if to is not None:
         effect = (
             f"Requests that name {alias} use key {to}. A Decrypt that names it fails for the old key's ciphertexts."
@@ -155,6 +156,7 @@ async def change_alias(
             if calls.unavailable is None:
                 checked = f"Recent uses of the old key ({calls.checked:,}) were checked, without session policies."
                 effect = " ".join((effect, checked, *calls.omissions, calls.completeness))
+            omissions = calls.unchecked
             risks += tuple(_denied_callers(calls, old_arn=metadata.arn if metadata else None))
     return Impact(
         target=f"{alias}, which names key {key}" if key else alias,
@@ -163,6 +165,7 @@ async def change_alias(
         undo="Point the alias to its old key.",
         undo_command=command(f"alias {verb}", alias, key) if key else "",
         risks=risks,
+        omissions=omissions,
         state=key,
     )
 

@@ -53,7 +53,7 @@ async def test_a_search_for_a_key_that_may_be_another_accounts_is_not_complete(t
             await patient.run(f"audit query --key {key}")
             assert f"Searched only account {ACCOUNT}. Complete until" in patient.errors
         for key in (own["Arn"].replace(ACCOUNT, "200000000001"), KEY_ID):
-            await patient.run(f"audit query --key {key}")
+            await patient.run(f"audit query --key {key}", status=1)
             assert "incomplete: " in patient.errors
             assert f"Searched only account {ACCOUNT}. Records are delivered until" in patient.errors
         await patient.run("audit usage")
@@ -67,7 +67,7 @@ async def test_calls_from_before_a_change_of_store_are_missing_until_their_files
         await region.all_serve()
         await patient.run("audit usage", status=1)
         assert "from before it delivered to the present store" in patient.errors
-        await patient.run("audit query --operation CreateKey")
+        await patient.run("audit query --operation CreateKey", status=1)
         assert "Complete" not in patient.errors
 
         shutil.copytree(region.data("n0") / "objects", store, dirs_exist_ok=True)

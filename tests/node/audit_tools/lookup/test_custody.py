@@ -90,6 +90,6 @@ def test_files_show_each_change_once(trail, capsys):
     assert names == ["AdmitNode", "IssueJoinToken", "SetRecoveryKey"]
     assert "incomplete" not in printed.err
     (trail / "AWSLogs" / REGION_ACCOUNT).rename(trail / "elsewhere")
-    assert main(command) == 0
+    assert main(command) == 1
     assert "incomplete" in capsys.readouterr().err
     assert main([*command, "--operation", "Decrypt"]) == main([*command, "--refused"]) == 2

@@ -96,8 +96,9 @@ def result(directory, **fields):
 
 
 def printed(capsys, *words):
-    assert main(["audit", "query", *map(str, words)]) == 0
-    return capsys.readouterr()
+    status, output = main(["audit", "query", *map(str, words)]), capsys.readouterr()
+    assert status == ("incomplete: " in output.err)
+    return output
 
 
 @pytest.mark.slow

@@ -88,7 +88,7 @@ async def test_reads_work_while_a_member_is_down_and_say_which(desk) -> None:
         assert "no member responds" in await officer.run("service-user", "list", status=1)
         await hsm.start(1)
         for group, count in (("service-user", 1), ("cluster-key", 1), ("kmip-cert", 0)):
-            listed, missing = (await officer.run(group, "list")).values()
+            listed, missing = (await officer.run(group, "list", status=1)).values()
             assert (len(listed), missing) == (count, ["hsm-a"])
             assert "hsm-a is missing" in officer.stderr
 
