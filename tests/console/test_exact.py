@@ -98,7 +98,7 @@ def test_a_review_refuses_a_request_that_must_fail(account, browser):
     assert "no user named nobody" in checked(grant, 400).text
     move = browser.get(f"/keys/{key}").follow("Move alias/app").submit("Review", target="signer")
     assert "same type and key usage" in checked(move, 400).text
-    browser.get(f"/keys/{imported}/import").submit("Review", material="ab" * 32, encoding="hex").confirm()
+    browser.get(f"/keys/{imported}/import").submit("Review", material="ab" * 32, encoding="hex", never="on").confirm()
     assert "no new material" in checked(browser.get(f"/keys/{imported}/rotate"), 400).text
     assert "at most 256" in checked(browser.get("/keys/new").submit("Create key", alias="a" * 300), 400).text
     assert len(account.client.list_keys().keys) == 3
@@ -186,7 +186,7 @@ def test_an_imported_key_shows_its_real_state(account, browser):
     key = new_key(account, "own", origin="EXTERNAL")
     account.client.schedule_key_deletion(key_id=key)
     assert "The key waits for its material" in browser.get(f"/keys/{key}").submit("Cancel deletion").text
-    for material, fields in (("ab", {}), ("cd", {"new": "on"})):
+    for material, fields in (("ab", {"never": "on"}), ("cd", {"never": "on", "new": "on"})):
         review = browser.get(f"/keys/{key}/import").submit("Review", material=material * 32, encoding="hex", **fields)
         assert "alias/own" in review.text
         assert "key delete-material" in review.text

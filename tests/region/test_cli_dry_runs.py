@@ -202,7 +202,7 @@ def test_the_printed_command_undoes_the_step(line, listing, words, capfd, tmp_pa
     if previous := notes.partition("previous policy: ")[2]:
         (tmp_path / re.search(r"Save the previous policy as (\S+),", notes)[1]).write_text(previous)
     [undo] = (shlex.split(each) for each in notes.splitlines() if each.startswith("  keycluster "))
-    Shell(capfd).says(*undo[1:], *["--expires=never"] * ("import" in undo))
+    Shell(capfd).says(*undo[1:])
     assert state() == before
 
 

@@ -59,6 +59,20 @@ CRYPTO_USER = (
 CASES = [
     import_case("imported", "first.bin"),
     case(
+        "key enable-rotation alias/rotated",
+        "--days 90",
+        "key rotations alias/rotated",
+        "every .* days",
+        "key create --alias alias/rotated",
+    ),
+    case(
+        "grant create alias/granted root --allow Decrypt --name app",
+        "--context a=1 | --context b=2 | --exact-context",
+        "grant list alias/granted --json",
+        "GrantId.*",
+        "key create --alias alias/granted",
+    ),
+    case(
         "key create --alias alias/made",
         "--tag team=a | --description d",
         "key describe alias/made --json",
@@ -280,7 +294,7 @@ IN_OWN_TESTS = {"hsm quorum set", "hsm rotate", "hsm join", "hsm restore", "regi
 # key. None of them is a setting that a repetition overwrites.
 NO_STORED_OPTION = named("""
     dev doctor console env
-    key: list describe access put-policy delete-material enable-rotation set-primary promote drop-replica
+    key: list describe access put-policy delete-material set-primary promote drop-replica
     key: readmit-replica accept-single-copy related check-failover public-key take-back
     data: encrypt decrypt re-encrypt generate-data-key encrypt-file decrypt-file sign verify mac
     iam user: delete
@@ -291,7 +305,7 @@ NO_STORED_OPTION = named("""
     iam access-key: create list deactivate activate delete
     iam session: list revoke
     iam: assume-role get-session-token simulate
-    grant: create list revoke
+    grant: list revoke
     account: suspend review
     audit: query verify head serve summarise usage
     node: run join create-token remove ready

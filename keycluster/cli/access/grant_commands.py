@@ -78,10 +78,13 @@ def _create(options: argparse.Namespace, output: Output) -> None:
     constraints = keycluster.GrantConstraints(encryption_context_equals=exact, encryption_context_subset=subset)
 
     async def act(client: KeyClient, key: str) -> Any:
-        retired_by = options.retired_by
+        from keycluster.reports.kept_settings import check_named_grant
+
+        retired_by, grantee = options.retired_by, await whole_arn(client, options.who)
+        await check_named_grant(client, key, grantee, options.name, constraints)
         return await client.create_grant(
             key_id=key,
-            grantee_principal=await whole_arn(client, options.who),
+            grantee_principal=grantee,
             retiring_principal=None if retired_by is None else await whole_arn(client, retired_by),
             operations=[operation.strip() for operation in options.allow.split(",")],
             constraints=None if context is None else constraints,

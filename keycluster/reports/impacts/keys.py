@@ -74,12 +74,15 @@ async def schedule_deletion(client: RegionOperations, key: str, days: int) -> Im
 
 
 async def delete_material(client: RegionOperations, key: str) -> Impact:
+    expires = "WHEN"
+    if (metadata := await _described(client, key)) is not None:
+        expires = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(metadata.valid_to)) if metadata.valid_to else "never"
     return Impact(
         target=f"key {key}",
         effect="The key is unusable without the material, unless that is only pending rotation.",
         last_use=await last_use.of_key(client, key),
         undo="Import the same material again. Without your own copy, its ciphertexts are lost.",
-        undo_command=command("key import", key, "material.bin"),
+        undo_command=command("key import", key, "material.bin", expires=expires),
     )
 
 
