@@ -31,7 +31,6 @@ from msgspec import UNSET, Struct, UnsetType
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER
-from keycluster.node.config import KEEP_DAYS_DEFAULT, KEEP_DAYS_MAX
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.settings.device import DeviceConfig, DeviceTable, checked_device, device_table
 from keycluster.node.settings.listeners import (
@@ -44,6 +43,7 @@ from keycluster.node.settings.listeners import (
     listener_table,
     metrics_table,
 )
+from keycluster.node.settings.retention import KEEP_DAYS_DEFAULT, KEEP_DAYS_MAX
 from keycluster.node.settings.seals import VARIABLE, SealConfig, SealTable, checked_seal, seal_tables
 from keycluster.node.settings.toml_file import (
     ConfigError,
