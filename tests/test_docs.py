@@ -54,6 +54,8 @@ def test_lease_rules_and_sections_of_the_design_exist() -> None:
     page = (ROOT / "docs/internals/design.md").read_text()
     rules = {int(number) for number in re.findall(r"^- \*\*L(\d+)[,.]", page, re.MULTILINE)}
     assert rules == set(range(1, 11))
+    safety = re.findall(r"^(\d)\. \*\*", page.partition("## Safety rules")[2].partition("\n## ")[0], re.MULTILINE)
+    assert {number for _, text in sources() for number in re.findall(r"[Ss]afety rule (\d+)", text)} == set(safety)
     headings = set(re.findall(r"^## (.+)$", page, re.MULTILINE))
     quoted = {section for _, text in sources() for section in re.findall(r'design\.md, "([^"]+)"', text)}
     assert quoted <= headings

@@ -1,6 +1,6 @@
 """Records the data that a release stores, so that later releases can be tested against it:
 
-    python -m tests.stored.record
+    KEYCLUSTER_ACCEPT_RISKS=seal-on-data-disk,shares-beside-data python -m tests.stored.record
 
 It runs the released version (`tests/support/released.py`) as users do, through its command line. The scripts
 `fill*.py` use the region through the release's own client. Then the nodes are stopped, and their data is packed
