@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from keycluster import SyncKeyClient
+from keycluster.cli.main import main
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.iam import Tag
 from keycluster.node.audit_tools.reading.catalogue import WRITES
@@ -105,7 +106,9 @@ def until_signed(machines, node):
 
 
 @pytest.mark.timeout(300)  # Many commands, each in its own process.
-def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> None:
+def test_every_write_is_listed_and_nothing_revoked_works(
+    machines: Machines, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The old region comes from a restore itself: only there can ReplayRevocation be one of its writes."""
     configure(machines, "a")
     machines.run(
@@ -160,8 +163,10 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     assert "no restore that waits" in machines.run(*CONFIRM, "--replay", "--yes", status=1)
 
     assert machines.stop("d") == 0
-    replays = machines.run("audit", "query", "trail", "--key", scene.keys["doomed"], "--operation", "Replay*", "--json")
-    records = [json.loads(line) for line in replays.splitlines()]
+    filters = "--key", scene.keys["doomed"], "--operation", "Replay*"
+    trail = str(machines.folder / "trail")
+    assert main(["audit", "query", trail, *filters, "--json"]) == 1  # A restore leaves a gap.
+    records = [json.loads(line) for line in capsys.readouterr().out.splitlines() if '"eventID"' in line]
     assert {record["recipientAccountId"] for record in records} == {"123456789012", ACCOUNT}
 
 

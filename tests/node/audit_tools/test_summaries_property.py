@@ -252,10 +252,11 @@ def test_searches_of_files(world, options, capsys):
         for name, value in filters.items():
             text = f"{datetime.fromtimestamp(value, UTC):%Y-%m-%dT%H:%M:%S}" if name.endswith("time") else value
             command += [f"--{flags.get(name, name)}", text]
-        assert main(command) == 0
-        found = [json.loads(line)["eventID"] for line in capsys.readouterr().out.splitlines()]
+        status, printed = main(command), capsys.readouterr()
+        assert status == ("incomplete: " in printed.err)
+        found = [json.loads(line)["eventID"] for line in printed.out.splitlines()]
         assert sorted(found) == sorted(event["eventID"] for event in expected), filters
-        assert main([*command, "--by-role"]) == 0
+        assert main([*command, "--by-role"]) in (0, 1)
         totals = {
             (one["caller"] or "", *one["started_by"]): (
                 one["operations"],
