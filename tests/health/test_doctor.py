@@ -289,8 +289,8 @@ async def test_trail(tmp_path, s3):
         await patient.finds("trail", "stays on the node's machine")
         await patient.restart("n0", audit=AuditConfig(Bucket("later", "")))
         await patient.region.all_serve()
-        [finding] = (await patient.checks())["trail"]["findings"]
-        assert "NoSuchBucket" in finding["problem"]
+        findings = (await patient.checks())["trail"]["findings"]  # Another may give the time that is left.
+        assert sum("NoSuchBucket" in finding["problem"] for finding in findings) == 1
         await trio.to_thread.run_sync(partial(s3.create_bucket, Bucket="later"))
         await patient.passes("trail")
 

@@ -77,6 +77,8 @@ OUTAGE = {
     f"hsm backup status {OFFICER}": DOWN,
     f"hsm quorum show {OFFICER}": DOWN,
     f"hsm cluster-key delete {{cluster_key}} --dry-run {OFFICER}": DOWN,
+    f"hsm user delete web --dry-run {OFFICER}": DOWN,
+    f"hsm user keys {OFFICER}": "may",
     "hsm key list --credentials web.toml": "may",
 }
 """Complete until two of three HSM nodes are down."""
@@ -122,6 +124,7 @@ LISTS = [
 """Whole or an error, however many pages they take."""
 BULK = [
     "grant revoke --made-by {leaked}",
+    "account suspend first second third",
     "iam user delete doomed --all",
     "iam role delete doomed --all",
     "iam group delete doomed --all",
@@ -177,7 +180,7 @@ WHOLE = {
     "hsm": "run probe init join renew remove enable-applications restore rotate register zeroise",
     "hsm device": "test adopt",
     "hsm service-user": "set delete",
-    "hsm user": "create reset credentials revoke delete allow disallow delete-key change-password",
+    "hsm user": "create reset credentials revoke allow disallow delete-key change-password",
     "hsm key": "generate import share unshare public-key sign csr certificate",
     "hsm backup": "new-key create enable off verify",
     "hsm quorum": "new-key approve set off",
@@ -194,8 +197,6 @@ EXPLAINED = {
     "key-store describe": "one response",
     "seal list": "one local file",
     "account resume": "one call for all accounts",
-    "account suspend": "prints each account as soon as it is suspended",
-    "hsm user keys": "asks one member",
     "region switchover": "one change of roles, which it reports step by step",
     "region confirm-restore": "refuses to confirm while the trail is incomplete, or a write isn't replayed",
     "key take-back": "needs --partial if parts of the archive weren't checked, and prints each key as it returns",
@@ -458,6 +459,8 @@ def test_an_interrupted_bulk_change_says_what_it_did_and_what_remains(scene, lin
         scene.values["leaked"] = scene.json("iam access-key create --user thief --save thief.json")["AccessKeyId"]
         for key in (scene.ok("key create") for _ in range(3)):
             scene.ok(f"grant create {key} root --allow Encrypt --endpoints thief.json")
+    elif noun == "account":
+        scene.ok(*(f"account create {name} --save {name}.json" for name in line.split()[2:]))
     elif kind == "managed-policy":
         scene.ok("iam managed-policy create doomed --allow kms:Sign --on *")
         scene.ok(*["iam managed-policy update doomed --allow kms:Verify --on *"] * 3)

@@ -165,12 +165,17 @@ def test_list_and_describe_show_what_the_caller_may_see(cli: CommandLine) -> Non
     assert [one["GrantId"] for one in whole["Grants"]] == [grant]
     assert "Errors" not in whole
 
-    assert "? (needs kms:ListGrants)" in cli.ok(f"key describe {key} {user}")
-    assert cli.json(f"key describe {key} {user}") == {
+    def incomplete(line: str) -> str:
+        status, printed, _ = cli.run(f"{line} {user}")
+        assert status == 1
+        return printed
+
+    assert "? (needs kms:ListGrants)" in incomplete(f"key describe {key}")
+    assert json.loads(incomplete(f"key describe {key} --json")) == {
         "KeyMetadata": whole["KeyMetadata"],
         "Errors": dict.fromkeys(["Aliases", "Tags", "Rotation", "Grants", "LastUsage"], "AccessDeniedException"),
     }
-    assert all(entry.keys() == {"KeyId", "KeyArn"} for entry in cli.json(f"key list {user}")["Keys"])
+    assert all(entry.keys() == {"KeyId", "KeyArn"} for entry in json.loads(incomplete("key list --json"))["Keys"])
 
 
 def test_list_filters_keys(cli: CommandLine) -> None:

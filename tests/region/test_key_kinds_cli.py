@@ -153,7 +153,7 @@ def test_keys_and_inputs_that_do_not_fit(desk: Desk) -> None:
         assert cause in desk.ends(1, *words.split())
 
 
-def test_the_right_to_use_a_key_is_enough(desk: Desk) -> None:
+def test_the_right_to_use_a_key_is_enough(desk: Desk, capfd: pytest.CaptureFixture[str]) -> None:
     """Signatures and MACs need --algorithm, and encryption doesn't. `key list` continues past a denial."""
     signing, for_macs, for_rsa = desk.key("p256"), desk.key("hmac_256"), desk.key("rsa_2048", "--usage", "encrypt")
     desk.says("iam", "user", "create", "builder")
@@ -166,7 +166,8 @@ def test_the_right_to_use_a_key_is_enough(desk: Desk) -> None:
         assert "--algorithm" in desk.ends(1, "data", command, "--key", key, "--in", "message", *builder)
         desk.says("data", command, "--key", key, "--in", "message", "--algorithm", algorithm, *builder)
     desk.says("data", "encrypt", "--key", for_rsa, "--in", "message", *builder)
-    assert "(AccessDeniedException)" in desk.says("key", "list", "--long", *builder)
+    assert command_line.main(["key", "list", "--long", *builder]) == 1
+    assert "(AccessDeniedException)" in capfd.readouterr().out
 
 
 def test_rsa_encryption(desk: Desk) -> None:

@@ -458,5 +458,6 @@ def test_under_a_quorum(site: Site) -> None:
     assert len(approved) == 2
     assert site.is_refused("stolen.json")
     with section("custody", "Review custody changes") as step:
+        step.last_command_may_fail = True  # The restore has left a gap in the trail.
         assert re.search(r"(?s)RestoreRegion.*RecoverQuorum.*d, e +issue a join token.*admit node d", step(desk))
     site.check_application()

@@ -2,14 +2,17 @@
 
 import argparse
 from collections.abc import Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.common.account_names import ACCOUNT_HELP, account_of
 from keycluster.cli.common.arguments import whole_number
+from keycluster.cli.common.completeness import bulk_change
 from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
 from keycluster.cli.common.listings import all_access_keys, all_accounts
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.reports.bulk_change import step
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -117,16 +120,21 @@ def _suspend(options: argparse.Namespace, output: Output) -> None:
     async def act(client: KeyClient) -> None:
         if (key := await stolen_key(client, options)) is not None:
             if key.active:  # First, or its thief could create an account that the list lacks.
-                await client.deactivate_access_key(access_key_id=key.access_key_id)
+                deactivate = partial(client.deactivate_access_key, access_key_id=key.access_key_id)
+                await change.run([step(f"deactivate {key.access_key_id}", deactivate)], then="suspend its accounts")
             say(f"{key.access_key_id} is deactivated")
-        for entry in await to_suspend(client, options):
-            related = (await client.suspend_account(account=entry.account)).related_keys
-            suspended.append({"Account": entry.account, "Name": entry.name, "RelatedKeys": related})
-            say(f"account {label(entry)} is suspended")
-            for each in related:
-                say(f"  still usable: {related_keys(each)}; suspend the account there too")
+        entries = await to_suspend(client, options)
+        await change.run([step(f"suspend account {label(entry)}", suspend, client, entry) for entry in entries])
 
-    with_client(options, act)
+    async def suspend(client: KeyClient, entry: AccountEntry) -> None:
+        related = (await client.suspend_account(account=entry.account)).related_keys
+        suspended.append({"Account": entry.account, "Name": entry.name, "RelatedKeys": related})
+        say(f"account {label(entry)} is suspended")
+        for each in related:
+            say(f"  still usable: {related_keys(each)}; suspend the account there too")
+
+    with bulk_change() as change:
+        with_client(options, act)
     value = {"Accounts": suspended, "DeactivatedAccessKeyId": options.created_by}
     output.result(value, lines=[] if suspended else ["it has created no account"])
 

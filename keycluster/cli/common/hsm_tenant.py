@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import trio
@@ -91,7 +91,14 @@ def missing_members(missing: Mapping[NodeId, str]) -> tuple[str, ...]:
     return tuple(f"{node} is missing from this result: {why}" for node, why in missing.items())
 
 
-def warn_of_missing(missing: Mapping[NodeId, str]) -> None:
+class Details(NamedTuple):
+    """A dry run's description of its target."""
+
+    text: str
+    omissions: tuple[str, ...] = ()
+
+
+def require_all_members(missing: Mapping[NodeId, str]) -> None:
     """Raises Incomplete unless all members responded."""
     require_complete(missing_members(missing))
 

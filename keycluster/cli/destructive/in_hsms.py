@@ -8,6 +8,7 @@ import argparse
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from keycluster.cli.common.hsm_tenant import Details
 from keycluster.cli.hsm import application_keys, crypto_users, kmip, officer
 from keycluster.reports.impacts import PERMANENT, Impact
 from keycluster.reports.last_use import unknown
@@ -22,7 +23,7 @@ class _Command(NamedTuple):
     """The option that names the target."""
     effect: str
     undo: str
-    look_up: Callable[[argparse.Namespace], str]
+    look_up: Callable[[argparse.Namespace], Details]
     """Returns the target's details. Raises CommandFailed if it doesn't exist."""
 
 
@@ -75,8 +76,10 @@ COMMANDS: Final = {
 def impact_of(name: str, options: argparse.Namespace) -> Impact:
     known = COMMANDS[name]
     target = f"{known.used} {getattr(options, known.option)}"
+    details = known.look_up(options) if options.dry_run else Details("")
     return Impact(
-        target=f"{target} ({known.look_up(options)})" if options.dry_run else target,
+        target=f"{target} ({details.text})" if options.dry_run else target,
+        omissions=details.omissions,
         effect=known.effect,
         last_use=unknown("HSMs record no time of use") if options.dry_run else None,
         used=known.used,

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from keycluster.cli.common.completeness import bulk_change, require_complete
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import open_source, written
-from keycluster.cli.common.hsm_tenant import report_change, warn
+from keycluster.cli.common.hsm_tenant import Details, report_change, warn
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_input import read_secret
 from keycluster.cli.common.text_files import read_bytes
@@ -328,12 +328,13 @@ def run_delete(options: argparse.Namespace, output: Output) -> int:
     return report_change(output, {"Deleted": [name.hex() for name in names]}, [f"{options.key} is deleted"], missing)
 
 
-def key_details(options: argparse.Namespace) -> str:
+def key_details(options: argparse.Namespace) -> Details:
     """Describes the key or other object that a destructive `hsm key` command would affect, for a dry run's output."""
     with _client(options) as client:
         listing = client.listing()
     key = _find(listing, options.key, or_certificate=True)
-    return f"named {key.name.hex()}; certificates: {len(_destroyable(_certificates_of(key, listing.objects)))}"
+    text = f"named {key.name.hex()}; certificates: {len(_destroyable(_certificates_of(key, listing.objects)))}"
+    return Details(text, () if listing.is_complete else (INCOMPLETE_TEXT,))
 
 
 def _unlisted_name(objects: Sequence[ObjectInfo], wanted: str) -> bytes | None:

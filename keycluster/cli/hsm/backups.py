@@ -17,10 +17,10 @@ from keycluster.cli.common.hsm_tenant import (
     PASSPHRASE_QUESTION,
     OfficerSession,
     report_change,
+    require_all_members,
     run_officer,
     unlock_tenant,
     warn,
-    warn_of_missing,
     with_officer,
 )
 from keycluster.cli.common.installation import start_command
@@ -280,7 +280,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
     shares = {} if key is None else {"Threshold": key.threshold, "Shares": key.shares}
     value = {"RecoveryKey": name, **shares, "LastBackup": last, "Missing": list(missing), **states_json(statuses)}
     output.result(value, lines=lines)
-    warn_of_missing(missing)
+    require_all_members(missing)
     enabled = [state for state in backup_states(statuses).values() if state.place]
     return NOT_REACHED if enabled and not any(state.is_automatic for state in enabled) else 0
 

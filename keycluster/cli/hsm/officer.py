@@ -8,11 +8,13 @@ from keycluster.cli.common.hsm_setup import new_password
 from keycluster.cli.common.hsm_tenant import (
     NOT_REACHED,
     REGIONS_TEXT,
+    Details,
     OfficerSession,
+    missing_members,
     report_change,
     report_outcome,
+    require_all_members,
     unless_at,
-    warn_of_missing,
     with_officer,
 )
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
@@ -112,7 +114,7 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
         values.append({"Name": name, "Locked": is_locked, "LoggedIn": clients, "Expires": expires_s})
     value = {"Users": values, "Missing": list(responses.missing)}
     output.table(["USER", "STATE", "LOGGED IN", "CERTIFICATE"], rows, value=value)
-    warn_of_missing(responses.missing)
+    require_all_members(responses.missing)
 
 
 def set_user(options: argparse.Namespace, output: Output) -> int:
@@ -180,7 +182,7 @@ def list_keys(options: argparse.Namespace, output: Output) -> None:
         rows,
         value={"Keys": values, "Missing": list(responses.missing)},
     )
-    warn_of_missing(responses.missing)
+    require_all_members(responses.missing)
 
 
 def delete_key(options: argparse.Namespace, output: Output) -> int:
@@ -211,17 +213,17 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
 # Details for dry runs.
 
 
-def cluster_details(options: argparse.Namespace) -> str:
+def cluster_details(options: argparse.Namespace) -> Details:
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> str:
         if officer.tenant.cluster_id != options.cluster:
             raise CommandFailed(f"this is {officer.tenant.cluster_id}, not {options.cluster}")
         responses = await officer.ask_each(read_status)
         return f"members that respond: {', '.join(responses.received) or 'none'}; others: {len(responses.missing)}"
 
-    return with_officer(options, act)
+    return Details(with_officer(options, act))
 
 
-def member_details(options: argparse.Namespace) -> str:
+def member_details(options: argparse.Namespace) -> Details:
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> str:
         silent = await officer.learn_members()
         states = {
@@ -233,23 +235,24 @@ def member_details(options: argparse.Namespace) -> str:
         own = states.pop(options.node, "removed already")
         return f"{own}; others: " + ("; ".join(f"{node} in {state}" for node, state in states.items()) or "none")
 
-    return with_officer(options, act)
+    return Details(with_officer(options, act))
 
 
-def key_details(options: argparse.Namespace) -> str:
+def key_details(options: argparse.Namespace) -> Details:
     responses = with_officer(options, lambda officer, _known, _environment: officer.ask_living(officer.keys))
     found = [key for keys in responses.received.values() for key in keys if key.key.hex() == options.key.lower()]
     if not found:
         raise CommandFailed(f"there is no key {options.key}{unless_at(responses.missing)}")
-    warn_of_missing(responses.missing)
-    return f"created {when(found[0].made_at / SECOND)}, at most {sum(key.encryptions for key in found):,} encryptions"
+    text = f"created {when(found[0].made_at / SECOND)}, at most {sum(key.encryptions for key in found):,} encryptions"
+    return Details(text, missing_members(responses.missing))
 
 
-def user_details(options: argparse.Namespace) -> str:
+def user_details(options: argparse.Namespace) -> Details:
     if options.user.startswith(KMIP_CLIENT):
         return client_details(options)
     responses = with_officer(options, lambda officer, _known, _environment: officer.ask_living(read_status))
     found = [user for status in responses.received.values() for user in status.users if user.name == options.user]
     if not found:
         raise CommandFailed(f"there is no user {options.user}{unless_at(responses.missing)}")
-    return f"logged in from: {', '.join(sorted({user.client for user in found if user.client})) or 'nowhere'}"
+    text = f"logged in from: {', '.join(sorted({user.client for user in found if user.client})) or 'nowhere'}"
+    return Details(text, missing_members(responses.missing))

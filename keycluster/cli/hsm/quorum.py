@@ -3,7 +3,7 @@
 import argparse
 from typing import Any
 
-from keycluster.cli.common.hsm_tenant import report_change, warn, warn_of_missing, with_officer
+from keycluster.cli.common.hsm_tenant import report_change, require_all_members, warn, with_officer
 from keycluster.cli.common.officer_keys import read_quorum, with_kept_validity
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cluster.crypto.approvals import (
@@ -56,7 +56,7 @@ def show(options: argparse.Namespace, output: Output) -> None:
     quorum = stored_quorum(records.get)
     lines = [quorum_text(quorum), *(f"  {each.name}: key {fingerprint(each.public_key)}" for each in quorum.officers)]
     output.result({**quorum_json(quorum), "Missing": list(missing)}, lines=lines)
-    warn_of_missing(missing)
+    require_all_members(missing)
 
 
 def quorum_text(quorum: Quorum) -> str:

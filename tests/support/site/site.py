@@ -75,6 +75,7 @@ class Section:
         self._page = PAGES.get(page) or (ROOT / "docs" / page).read_text()
         self.left = list(filter(has_place, blocks("sh", self._page)[heading]))
         self.commands = 0
+        self.last_command_may_fail = False
 
     def __call__(self, machine: Machine, typed: Typed = (), **variables: str) -> str:
         __tracebackhide__ = True  # pytest would show the arguments, including typed secrets.
@@ -91,6 +92,8 @@ class Section:
         assert all(f"${name}" in script and f"`{name}`" in self._page for name in variables)
         self.commands += len(script.replace("\\\n", "").splitlines())
         print(indent("".join(f"{n}={v}\n" for n, v in variables.items()) + script, f"{machine.host}# "), end="")
+        if self.last_command_may_fail:
+            script = f"{script.rstrip()} || true"
         if "as the node's user" in where:
             script, variables = 'sudo -u keycluster bash -euo pipefail -c "$BLOCK"', {"BLOCK": script}
         shown = machine.run(script + REMEMBER, variables, typed)

@@ -449,7 +449,7 @@ async def test_automatic_backups_in_a_directory(hsm, tmp_path):
         await hsm(f"backup create file.backup {TENANT}")
         assert "every key is in a backup" in await hsm(f"backup status {TENANT}")
         await cluster.stop(1)
-        assert "every key" not in await hsm(f"backup status {TENANT}")
+        assert "every key" not in await hsm(f"backup status {TENANT}", 1)
 
 
 async def test_a_restore_generates_its_files_and_repeats_a_revocation_despite_fast_clocks(hsm, tmp_path):
