@@ -61,7 +61,8 @@ async def find_late_rollback(
     """Looks for writes that the region archived before `started`, and now lacks. Raises `ObjectStoreFailed`.
 
     No segment is added while the archive diverges. So the chain still ends where it did on the old disks, however often
-    the nodes have restarted since.
+    the nodes have restarted since. A rollback ends the term of that entry, so a segment that this term has outlasted is
+    a clone's.
     """
     timeline, chain = destination.timeline(archive), archive.chain
     if chain is None:
@@ -72,7 +73,7 @@ async def find_late_rollback(
             head = checked_head(await read_segment(timeline, segment), segment, destination.origin(archive))
             if (
                 is_written_by_region(head, key)
-                and 0 < head.time < started
+                and destination.term_lasted_until(chain.end) < head.time < started
                 and head.time != destination.own_stamp(segment)
                 and await destination.is_foreign(timeline, segment, chain)
             ):

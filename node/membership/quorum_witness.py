@@ -39,13 +39,13 @@ class QuorumWitness:
     """The actor that keeps the file `quorum-lost`."""
 
     def __init__(
-        self, data: Path, disk: Disk, clock: Clock, *, has_lease: Callable[[], bool], reaches_quorum: Callable[[], bool]
+        self, data: Path, disk: Disk, clock: Clock, *, has_lease: Callable[[], bool], has_quorum: Callable[[], bool]
     ) -> None:
         self._data = data
         self._disk = disk
         self._clock = clock
         self._has_lease = has_lease
-        self._reaches_quorum = reaches_quorum
+        self._has_quorum = has_quorum
         self._served_at: Instant | None = None
         self._is_witness: bool | None = None
         """None until the file has been read."""
@@ -70,7 +70,7 @@ class QuorumWitness:
             self._is_witness = await disk.run(partial(saw_quorum_go, self._data, disk, self._clock))
         if self._has_lease():
             self._served_at = now
-        if self._reaches_quorum():
+        if self._has_quorum():
             if self._is_witness:
                 await disk.run(partial(disk.remove, path))
                 self._is_witness, self._renew_at = False, 0

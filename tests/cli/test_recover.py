@@ -102,6 +102,15 @@ async def test_a_node_that_left_before_the_quorum_is_not_trusted_even_after_a_st
         assert await keeps_applications_out(region)
 
 
+async def test_the_last_node_of_a_planned_shutdown_is_not_trusted(tmp_path):
+    """The others start first afterwards, and may revoke something."""
+    async with running_region(tmp_path / "region", EAST, nodes=3) as region:
+        for name in ("n0", "n2", "n1"):
+            await region.stop(name)
+        with pytest.raises(CommandFailed, match="shut down cleanly"):
+            await recover(region, accepts_loss=False)
+
+
 async def test_a_witness_is_trusted_after_a_restart_but_not_once_the_quorum_may_have_returned(tmp_path):
     async with running_region(tmp_path / "region", EAST, nodes=3) as region:
 

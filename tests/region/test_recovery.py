@@ -3,9 +3,9 @@
 import json
 import os
 import pty
-import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -118,9 +118,9 @@ async def test_two_survivors_that_were_told_to_go_on_say_so(machines: Machines) 
     lose(machines, "c1")
     for name in ("a1", "b1"):
         machines.stop(name)
-    # b1 has seen a1 go. In a partition, each would have seen the other go.
-    shutil.copy(machines.folder / "b1/data" / QUORUM_LOST_NAME, machines.folder / "a1/data")
     for name in ("a1", "b1"):
+        # In a partition, each would have seen the other go.
+        (machines.folder / name / "data" / QUORUM_LOST_NAME).write_text(str(time.time_ns()))
         machines.run("region", "recover", *machines.config(name), "--yes")
     for name in ("a1", "b1"):
         machines.start(name)

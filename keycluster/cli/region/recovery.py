@@ -44,7 +44,7 @@ KEPT_OUT: Final = (
 )
 WAS_AWAY: Final = (
     "the others may have accepted writes without this node: it wasn't serving when the quorum was lost, or has been "
-    "stopped for over an hour"
+    "stopped for over an hour, or they were shut down cleanly"
 )
 
 
@@ -246,5 +246,5 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
         yield "If all were rolled back, choose the one whose disk is the most recent."
     else:
         yield "so are revocations. A node can't tell the others' loss from its own partition."
-        yield "If it was cut off while they served, add --lose-later-writes, and repeat the lost revocations."
+        yield "If it was cut off or stopped while they served, add --lose-later-writes, and repeat lost revocations."
         yield "If several nodes survived, choose the one whose log ends in the highest term, then at the highest entry."

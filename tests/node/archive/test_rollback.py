@@ -3,11 +3,13 @@
 import pytest
 import trio
 
+from keycluster.cluster.schema.region.archive import ArchivedSegment
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import SECOND
-from keycluster.node.archive import segment
+from keycluster.node.archive import archiver, names, segment
+from keycluster.node.backup.producer import current_recovery_key
 from keycluster.simulations.region.environment.objects import Outage
 from tests.support.node.archive_scene import ALONE, play, shorten_logs, soon
 
@@ -79,6 +81,66 @@ def test_a_rollback_is_found_once_a_late_store_responds(meanwhile):
         assert region.contested_timeline == timeline
         assert 0 < region.backup_time <= revoked_at
         scene.region.checks.failures.clear()  # They rightly report that the nodes have lost entries.
+
+    play(body)
+
+
+def test_a_late_store_that_has_pruned_the_old_disks_segments_gives_the_whole_replay(monkeypatch):
+    for interval in ("CHECK_EVERY_S", "PRUNE_EVERY_S"):
+        monkeypatch.setattr(archiver, interval, 5)
+
+    async def body(scene):
+        await scene.region.operate("ConfirmTime")
+        await scene.caught_up()
+        await trio.sleep(3)
+        disks, lost_from = {node: node.disk.files() for node in scene.region.up()}, applied_time(scene.region.view())
+        for _ in range(6):
+            await scene.caught_up()
+            await scene.let_days_pass(1)
+        await trio.sleep(11)
+        scene.store.outage = Outage.REFUSES
+        assert await cold_start(scene, disks)
+        scene.store.outage = None
+        await soon(lambda: load_region(scene.region.view()).held_before)
+        assert load_region(scene.region.view()).backup_time <= lost_from
+        scene.region.checks.failures.clear()
+
+    play(body, keep_days=2, shape=ALONE)
+
+
+def test_a_clone_of_a_running_region_stops_nothing_although_every_node_restarts():
+    async def body(scene):
+        await scene.come_to_rest()
+        await scene.caught_up()
+        await trio.sleep(10)
+        leader = scene.region.leader().running.archiver
+        writer, destination = leader._segments, leader.destination
+        await writer.flush()
+        await trio.sleep(2)
+        archive, view = scene.archive, scene.region.view()
+        content = await writer._read(archive.chain.end + 1)
+        first, last = content.entries[0].index, content.entries[-1].index
+        position = ArchivedSegment(names.new_id(writer._entropy), archive.chain.end_id, first, last)
+        clones = segment.seal_segment(
+            content,
+            origin=destination.origin(archive),
+            position=position,
+            snapshot=archive.chain.snapshot,
+            version=load_region(view).version,
+            time=applied_time(view) + 1,
+            key=current_recovery_key(view, writer._keyring),
+            entropy=writer._entropy,
+        )
+        await destination.create(archive, names.segment_name(position), clones)
+        scene.store.outage = Outage.REFUSES
+        for _ in range(3):
+            await scene.create_key()
+        for node in list(scene.region.up()):
+            await scene.restart(node)
+        scene.store.outage = None
+        await soon(lambda: scene.archive.timeline != archive.timeline and scene.archive.chain)
+        assert not load_region(scene.region.view()).held_before
+        scene.region.checks.failures.clear()  # The leader logs the clone as an error.
 
     play(body)
 
