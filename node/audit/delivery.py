@@ -230,7 +230,10 @@ class Delivery:
 
     async def _until_due(self) -> None:
         """Waits until a segment is closed because it is full, or until it is time to close all."""
+        room = self._spool.room
         while (self._spool.opened, self._others()) == (self._opened_delivered, self._others_delivered):
+            if room.total > room.account_max // 2:  # A small limit is reached before any segment is full.
+                self._cut_at = min(self._cut_at, trio.current_time() + RETRY_FIRST_S)
             if (left := self._cut_at - trio.current_time()) <= 0 or self._hurry.is_set():
                 return
             await self._look_for(min(left, LOOK_S))

@@ -79,8 +79,8 @@ class SpoolLimit:
         task_status.started()
         while True:
             with suppress(OSError):  # The spool reports a failing disk.
+                await self._measure()  # First, because the charge is saved only if it is large for the limit.
                 await self._keep_largest()
-                await self._measure()
             self._samples.append(_Sample(trio.current_time(), self._room.total, self._room.largest()[1]))
             if (refusing := self.refusing()) != self._logged:
                 self._logged = refusing

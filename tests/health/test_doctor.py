@@ -328,7 +328,7 @@ async def test_address(tmp_path):
             await patient.run(f"{set_address} http://{other.config('n0').aws.advertised}")
             await patient.finds("address", "another region")
             await patient.finds("address", "has no TLS")
-        await patient.run(f"{set_address} https://{own}")
+        await patient.run(f"{set_address} https://{own} --no-ca-file")
         await patient.passes("address")
         await patient.restart("n0", balancing=BalancingConfig(proxies=("127.0.0.1",)))
         await patient.finds("address", "disagree on PROXY")

@@ -6,7 +6,7 @@ import pytest
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import SECOND
-from keycluster.node.audit.control_allowance import ACCOUNT_RATE, PRINCIPAL_RATE, ControlAllowance
+from keycluster.node.audit.control_allowance import BURST, ControlAllowance
 from keycluster.node.audit.spool_capacity import ACCOUNT_TEXT, FULL_TEXT, SpoolCapacity
 from keycluster.node.audit.spool_limit import WORKING_BYTES, spool_limit
 
@@ -118,7 +118,5 @@ def test_a_thief_uses_up_neither_an_administrators_allowance_nor_another_account
         return sum(allowance.take(caller, at_s * SECOND) for _ in range(2_000))
 
     allowance = ControlAllowance()
-    assert calls("a", "thief", 0) == ACCOUNT_RATE.burst + PRINCIPAL_RATE.burst
-    assert calls("a", "thief", 1) == SECOND // ACCOUNT_RATE.interval_ns
-    assert calls("a", "administrator", 1) == PRINCIPAL_RATE.burst
-    assert calls("b", "thief", 1) == ACCOUNT_RATE.burst + PRINCIPAL_RATE.burst
+    assert (calls("a", "thief", 0), calls("a", "thief", 60)) == (BURST, 6)
+    assert calls("a", "administrator", 60) == calls("b", "thief", 60) == BURST

@@ -23,13 +23,13 @@ CONTEXT = {"pad": "x" * 4_000}
 
 
 @asynccontextmanager
-async def outage(folder, *nodes):
+async def outage(folder, *nodes, deliver_seconds=5):
     """The customer's key has a grant for the operator's account."""
     store = folder / "store"
     store.write_text("a file, so no directory can be made here")
     async with region_in_process(folder) as region, AsyncExitStack() as stack:
         region.adjust = lambda config: replace(
-            config, audit=replace(config.audit, objects=store, spool_bytes=LIMIT, deliver_seconds=5)
+            config, audit=replace(config.audit, objects=store, spool_bytes=LIMIT, deliver_seconds=deliver_seconds)
         )
         await region.found("n0")
         for name in nodes:
@@ -95,11 +95,19 @@ async def test_a_restart_gives_an_account_no_second_share(tmp_path):
     async with outage(tmp_path) as the:
         await fill(the.customer, the.arn)
         await trio.sleep(5)
-        await the.region.kill("n0")
-        await the.region.start("n0")
+        for _ in range(2):
+            await the.region.kill("n0")
+            await the.region.start("n0")
+            await trio.sleep(0.5)
         await trio.sleep(10)
         assert ACCOUNT_TEXT in await fill(the.customer, the.arn)
         await the.operator.encrypt(key_id=the.arn, plaintext=b"x")
+
+
+async def test_a_small_limit_refuses_nothing_while_the_store_works(tmp_path):
+    async with outage(tmp_path, deliver_seconds=300) as the:
+        the.store.unlink()
+        assert await fill(the.customer, the.arn, pause=0.2) == ""
 
 
 async def test_the_forecast_comes_true(tmp_path, monkeypatch):

@@ -81,7 +81,7 @@ class Patient:
     async def _until(self, check: str, holds) -> dict:
         deadline = trio.current_time() + 40
         while not holds(result := (await self.checks())[check]):
-            assert trio.current_time() < deadline, result
+            assert trio.current_time() < deadline, str(result)
             await trio.sleep(0.2)
         return result
 
