@@ -398,7 +398,8 @@ def test_the_backup_job_needs_a_recovery_key_and_then_works(chart):
     pod = chart.back_up("early")
     assert pod.process.returncode == 1
     assert "recovery" in pod.log
-    chart.run("recovery-key", "create", "--shares", "2/2", "--shares-to", "/var/tmp/shares")
+    shares = ("--shares", "2/2", "--shares-to", "/var/tmp/shares", "--accept-risk", "shares-beside-data")
+    chart.run("recovery-key", "create", *shares)
     chart.shares = "".join(path.read_text() for path in chart.pods[PODS[1]].file("/var/tmp/shares").iterdir())
     pod = chart.back_up("nightly")
     assert pod.process.returncode == 0, pod.log

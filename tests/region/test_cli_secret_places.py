@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.common import files, installation
+from keycluster.cli.common import files
 from keycluster.cli.common.secret_places import RISKS_VARIABLE
 from keycluster.cli.parser import commands_with
 from keycluster.cli.tree import build_parser
@@ -23,6 +23,7 @@ SETUP = "setup --no-service --config etc/node.toml --data data --host 127.0.0.1 
 MEMBER = "--config generated.toml --node g --az a --address 127.0.0.1:7400"
 NEW_TENANT = "--tenant tenant --passphrase-file passphrase"
 ACCEPT_SEAL = "--accept-risk seal-on-data-disk"
+ACCEPT_SHARES = "--accept-risk shares-beside-data"
 PRINTS = [
     "env",
     "env --profile keycluster",
@@ -54,8 +55,8 @@ SAVES = [
     "access-key recover --config old.toml --account 123456789012 --save out",
     "account create acme --save out",
     f"region init --config new.toml --endpoints out {ACCEPT_SEAL}",
-    "recovery-key create --replace --shares 2/3 --shares-to out",
-    "hsm backup new-key --replace --shares-to out {officer}",
+    f"recovery-key create --replace --shares 2/3 --shares-to out {ACCEPT_SHARES}",
+    f"hsm backup new-key --replace --shares-to out {{officer}} {ACCEPT_SHARES}",
     "hsm user credentials web --out out {officer}",
     "hsm kmip-cert issue db --out out {officer}",
 ]
@@ -80,9 +81,6 @@ ENROLS = [
 SHARES_BESIDE_DATA = [
     f"{SETUP} --new-region r --endpoints out --seal key-file {ACCEPT_SEAL} --shares-to shares",
     f"region init --config new.toml --endpoints out {ACCEPT_SEAL} --shares-to shares",
-    "hsm rotate --backup out --shares-to shares {officer}",
-]
-SHARES_ON_A_NODE = [
     "recovery-key create --replace --shares 2/3 --shares-to shares",
     "hsm backup new-key --replace --shares-to shares {officer}",
     "hsm rotate --backup {other_disk}/out --shares-to shares {officer}",
@@ -204,7 +202,7 @@ def create_files(cli):
         Path(name).write_text(text)
     for line in (
         f"region init --config old.toml --endpoints old.json {ACCEPT_SEAL}",
-        "recovery-key create --shares-to first-shares",
+        f"recovery-key create --shares-to first-shares {ACCEPT_SHARES}",
         "backup create region.backup",
         "key create --alias alias/app",
         "data encrypt-file --key alias/app notes.txt notes.enc",
@@ -212,7 +210,7 @@ def create_files(cli):
         "iam policy put assume --user alice --allow sts:AssumeRole --on '*'",
         "iam access-key create --user alice --save alice.json",
         "iam role create deploy --trusts user/alice",
-        "hsm backup new-key --replace --shares-to hsm-shares {officer}",
+        f"hsm backup new-key --replace --shares-to hsm-shares {{officer}} {ACCEPT_SHARES}",
         "hsm enable-applications {officer}",
         "hsm user create web {officer}",
     ):
@@ -236,7 +234,7 @@ def refuses(cli, line, risk):
 @pytest.mark.smoke
 def test_every_command_has_answered_the_rule():
     """Give a new command with a secret the trait `has_secret` and a line in a table above. List any other."""
-    exercised = {command_of(line) for line in (*PRINTS, *SAVES, *ENROLS, *SHARES_BESIDE_DATA, *SHARES_ON_A_NODE)}
+    exercised = {command_of(line) for line in (*PRINTS, *SAVES, *ENROLS, *SHARES_BESIDE_DATA)}
     assert exercised | TESTED_ELSEWHERE.keys() == commands_with(build_parser(), "has_secret").keys()
     assert sorted([*exercised, *TESTED_ELSEWHERE, *EXEMPT, *NO_SECRET]) == sorted(COMMANDS)
     for name in NO_SECRET:
@@ -310,12 +308,5 @@ def test_a_seal_is_accepted_by_name_or_on_another_disk(cli, other_disk, monkeypa
 
 
 @pytest.mark.parametrize("line", SHARES_BESIDE_DATA)
-def test_no_clear_shares_land_beside_the_data_that_they_open(cli, line):
+def test_no_clear_shares_are_written_unless_that_is_accepted(cli, line):
     refuses(cli, line, "shares-beside-data")
-
-
-@pytest.mark.parametrize("line", SHARES_ON_A_NODE)
-def test_no_clear_shares_land_on_a_machine_with_a_node(cli, line, monkeypatch):
-    monkeypatch.setattr(installation, "DATA", Path("old-data"))
-    refuses(cli, line, "shares-beside-data")
-    assert "--accept-risk" not in cli.run(f"{line} --accept-risk shares-beside-data")[2]

@@ -152,7 +152,7 @@ def test_a_script_leaves_the_recovery_key_to_a_workstation(machine: SetupMachine
         wait_for(lambda: "archive: " in machine.run("recovery-key", "status"))
         encrypt = ("data", "encrypt", "--key", machine.run("key", "create").strip())
         assert "needs a recovery key" in machine.run(*encrypt, "--timeout", "5", given="x", status=1)
-        machine.run("recovery-key", "create", "--shares-to", str(tmp_path / "desk"))
+        machine.run("recovery-key", "create", "--shares-to", str(tmp_path / "desk"), "--accept-risk=shares-beside-data")
         machine.run(*encrypt, given="x")
 
 

@@ -47,7 +47,7 @@ def add_share_options(parser: argparse._ActionsContainer) -> None:
         "--shares-to",
         type=Path,
         metavar="DIR",
-        help="write each share to its own file (mode 0600) in this new directory instead of printing it",
+        help="write each share to its own file in this new directory instead of printing it; needs --custodian",
     )
     parser.add_argument(
         "--custodian",
@@ -118,17 +118,12 @@ def new_recovery_key(
     return NewRecoveryKey(key, hand_out)
 
 
-def can_hand_out(
-    options: argparse.Namespace, *, json: bool, is_on_node: bool = False, backup: Path | None = None
-) -> bool:
-    """Whether there is a terminal or a directory to receive the shares. Raises CommandFailed for an unsafe directory.
-
-    `is_on_node` and `backup` are those of `check_clear_shares`.
-    """
+def can_hand_out(options: argparse.Namespace, *, json: bool) -> bool:
+    """Whether a terminal or a directory can receive the shares. Raises CommandFailed for unencrypted files."""
     if options.custodians and options.shares_to is None:
         raise CommandFailed("--custodian needs --shares-to DIR", status=2)
     if options.shares_to is not None and not options.custodians:
-        check_clear_shares(options.shares_to, is_on_node=is_on_node, backup=backup)
+        check_clear_shares()
     return options.shares_to is not None or (not json and sys.stdout is not None and sys.stdout.isatty())
 
 

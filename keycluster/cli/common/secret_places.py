@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from keycluster.node.settings.seals import SealConfig
 
 RISKS_VARIABLE: Final = "KEYCLUSTER_ACCEPT_RISKS"
-_ENABLED_UNITS: Final = Path("/etc/systemd/system/multi-user.target.wants")
 
 
 class Risk(StrEnum):
@@ -107,31 +106,13 @@ def check_new_seals(seals: Iterable[SealConfig], data: Path) -> None:
                 keep_private(probe.fileno(), f"a new file in {directory}")
 
 
-def check_clear_shares(directory: Path, *, is_on_node: bool = False, backup: Path | None = None) -> None:
-    """Checks the directory for a recovery key's unencrypted shares. Raises CommandFailed or OSError.
+def check_clear_shares() -> None:
+    """Raises CommandFailed unless the user accepts that a recovery key's shares are written unencrypted.
 
-    Together they open a node's data without its seal, and every backup. `is_on_node`: the command creates a node on
-    this machine. `backup`: a file that the command encrypts to this recovery key.
+    Together they open a node's data without its seal, and every backup. A command can't tell where those are, so it
+    trusts no directory.
     """
-    if Risk.SHARES_BESIDE_DATA in _accepted.get():
-        return
-    remedy = "encrypt them with one --custodian FILE for each share, or have them shown at a terminal"
-    if is_on_node or _runs_node():
-        message = "--shares-to needs --custodian on a node's machine: unencrypted shares open its data without a seal"
+    if Risk.SHARES_BESIDE_DATA not in _accepted.get():
+        message = "--shares-to needs --custodian: unencrypted shares open any data or backup that is stored beside them"
+        remedy = "encrypt them with one --custodian FILE for each share, or have them shown at a terminal"
         raise _refusal(Risk.SHARES_BESIDE_DATA, message, remedy)
-    if backup is not None:
-        from keycluster.node.system.placement import share_disk
-
-        if share_disk(directory, backup):
-            message = f"--shares-to needs --custodian on the disk of {backup}: unencrypted shares open that backup"
-            raise _refusal(Risk.SHARES_BESIDE_DATA, message, remedy)
-
-
-def _runs_node() -> bool:
-    """Whether a node or HSM node is installed here. Only root sees its data directory, but anyone sees its unit."""
-    if system.PLATFORM != "linux":
-        return False
-    from keycluster.cli.common.installation import DATA, HSM_DATA
-
-    units = _ENABLED_UNITS / "keycluster.service", _ENABLED_UNITS / "keycluster-hsm.service"
-    return any(map(os.path.lexists, (DATA, HSM_DATA, *units)))

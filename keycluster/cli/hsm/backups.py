@@ -94,15 +94,15 @@ LATER_DEVICE_KEY_TEXT: Final = (
 )
 
 
-def check_shares_place(options: argparse.Namespace, output: Output, *, backup: Path | None = None) -> None:
+def check_shares_place(options: argparse.Namespace, output: Output) -> None:
     """Checks that the secret shares of a new backup recovery key can be saved or displayed as `options` ask.
 
     Raises CommandFailed otherwise.
     """
-    if not can_hand_out(options, json=output.json, backup=backup):
+    if not can_hand_out(options, json=output.json):
         raise CommandFailed(
             "the shares can't be shown, because standard output is not a terminal or --json is given",
-            hint="run it at a terminal, or give --shares-to DIR",
+            hint="run it at a terminal, or give --shares-to DIR with --custodian",
         )
     if options.shares_to is not None and os.path.lexists(options.shares_to):
         raise CommandFailed(f"{options.shares_to} exists", hint="shares are only written to a new directory")

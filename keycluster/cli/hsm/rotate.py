@@ -175,7 +175,7 @@ def _check_resumable(options: argparse.Namespace, session: OfficerSession) -> No
 
 
 def _begin(options: argparse.Namespace, output: Output, session: OfficerSession) -> None:
-    check_shares_place(options, output, backup=options.backup)
+    check_shares_place(options, output)
     renewal_days = RENEWAL_DAYS_DEFAULT if options.renewal_days is None else options.renewal_days
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> None:
