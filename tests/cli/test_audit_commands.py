@@ -15,6 +15,7 @@ from keycluster.cli.main import main
 from keycluster.node.audit.node_lists import NODE_LISTS
 from keycluster.simulations.benchmarks.trail_search import deliver
 from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, arn, record
+from tests.support.node.audit_tools.reading.plain_records import add_regions_trail
 
 NASTY = "=cmd|'/c calc'!A0\x1b[2J\x9b2J\n\u202e"
 DECRYPT = {"parameters": (NASTY, None, {"note": NASTY}), "error": "NotFoundException"}
@@ -29,6 +30,7 @@ def trail(tmp_path: Path) -> Path:
     for day in range(2, 6):
         facts = {"parameters": (arn("k"), None, None), "resource": arn("k")}
         deliver(folder, [record(day, f"2025-12-0{day}T10:00", **facts)], segment=day)
+    add_regions_trail(folder)
     return folder
 
 
@@ -45,7 +47,7 @@ def test_query_prints_a_table(trail: Path, capsys: pytest.CaptureFixture[str]) -
         f"2025-12-05T10:00:00Z  Decrypt    k    {ACCOUNT}  root    {ACCESS_KEY}  192.0.2.1  -",
         f"2025-12-04T10:00:00Z  Decrypt    k    {ACCOUNT}  root    {ACCESS_KEY}  192.0.2.1  -",
     ]
-    assert said.startswith("keycluster: there are more than 2 records; see --limit\nkeycluster: Searched only account")
+    assert said.startswith("keycluster: there are more than 2 records; see --limit\nkeycluster: Searched accounts")
     assert run("audit", "query", trail, "--refused") == 0
     printed, said = capsys.readouterr()
     assert [line.isprintable() for line in printed.splitlines()] == [True, True]

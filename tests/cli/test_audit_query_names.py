@@ -7,7 +7,7 @@ import pytest
 
 from keycluster.cli.main import main
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, arn
-from tests.support.node.audit_tools.reading.plain_records import event, on_key, write_files
+from tests.support.node.audit_tools.reading.plain_records import add_regions_trail, event, on_key, write_files
 
 KEY = "1234abcd-12ab-34cd-56ef-1234567890ab"
 ALICE_KEY, SESSION, CHAINED, UNRELATED = "AKIA" + "A" * 16, "ASIA" + "B" * 16, "ASIA" + "C" * 16, "ASIA" + "D" * 16
@@ -49,6 +49,7 @@ def trail(tmp_path: Path) -> Path:
         event("2025-12-08", "NodeStatus", eventSource="keycluster", readOnly=False),
         event("2025-12-09", "sts:AssumeRoleWithWebIdentity", userIdentity=POD),
     )
+    add_regions_trail(tmp_path)
     return tmp_path
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from keycluster.cli.main import main
 from keycluster.client.trail_search import by_caller
+from keycluster.node.audit.gaps import former_store, restore
 from keycluster.node.audit_tools.lookup import paging
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.reading.untraced import UNTRACED_TEXT
@@ -148,3 +149,19 @@ def test_files_report_a_recorded_gap_in_the_period(trail, capsys, day, is_said):
     write_files(trail, event("2025-12-04T10:00:01", "AuditTrailGap", account="0" * 12, responseElements=gap))
     said = query(capsys, trail, "--key", KEY, f"--since=2025-12-0{day}", f"--until=2025-12-0{day}").err
     assert ("incomplete: Calls at node n2" in said) == is_said
+
+
+def test_files_without_the_regions_own_trail_are_incomplete(trail, capsys):
+    assert "Restores and lost nodes can't be seen" in query(capsys, trail, "--succeeded").err
+    write_files(trail, event("2025-12-01", "CreateRegion", account="0" * 12))
+    assert "incomplete" not in query(capsys, trail, "--succeeded").err
+
+
+@pytest.mark.parametrize(("day", "is_said"), [("2025-11-30", False), ("2025-12-01", True)])
+def test_a_restore_is_no_omission_once_its_days_have_expired(trail, capsys, day, is_said):
+    write_files(trail, event(f"{day}T10:00:00", "RestoreRegion", account="0" * 12))
+    assert ("then restored" in query(capsys, trail, "--account", ACCOUNT).err) == is_said
+    second = int(moment(f"{day}T10:00:00").timestamp())
+    *_, last = all_pages(DirectorySource(trail), gaps=(restore(second), former_store("n1", second)))
+    said = " ".join(last.omissions)
+    assert ("then restored" in said, "on its own disk" in said) == (is_said, True)

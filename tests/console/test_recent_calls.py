@@ -1,12 +1,15 @@
 """The policy preview checks every caller and action of the last 30 days, or says what it left out."""
 
 import json
+import time
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from keycluster import Credentials, KeyClient
 from keycluster.client.endpoints import Endpoints, read_endpoints
+from keycluster.node.audit.gaps import omissions_for, restore
 from keycluster.reports import recent_calls as module
 from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, policy
@@ -105,3 +108,17 @@ def test_each_key_of_a_re_encrypt_is_checked_for_its_own_side(site, by_alias):
     record = json.loads(delivered(site.operator.client, client, operation="ReEncrypt")[0].cloud_trail_event)
     actions = [[call.action_name for call in module.recorded_calls(record, key)] for key in (source, destination)]
     assert actions == [["kms:ReEncryptFrom"], ["kms:ReEncryptTo"]]
+
+
+@pytest.mark.parametrize(("age", "is_said"), [(86_400, False), (0, True)])
+def test_a_gap_from_before_the_keys_creation_is_no_omission(check, monkeypatch, age, is_said):
+    real, gap = module.search_trail, restore(int(time.time()) + 3_600 - age)
+
+    async def after_a_restore(client, request, **options):
+        found = await real(client, request, **options)
+        found.last = replace(found.last, omissions=tuple(omissions_for(request, [gap])))
+        return found
+
+    monkeypatch.setattr(module, "search_trail", after_a_restore)
+    found = check({})
+    assert (found.checked >= 1_203, bool(found.omissions)) == (True, is_said)

@@ -1,6 +1,6 @@
 """Finds the gaps that a trail itself records: lost nodes, restores, removed files and absent nodes' directories."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime
 from functools import partial
@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
-from keycluster.node.audit.gaps import Gap, absent_node, lost_node, removed_files, restore
+from keycluster.node.audit.gaps import RESTORE, Gap, absent_node, lost_node, removed_files, restore
 from keycluster.node.audit.node_lists import NODE_LISTS, ListedNode, decode_node_list
 from keycluster.node.audit.removals import FOR_AGE, MINUTE_FORMAT, NOTES_BYTES_MAX, REMOVED, Removal
 from keycluster.node.audit_tools.reading.account_files import AccountFiles
@@ -81,6 +81,18 @@ def _gap_of(event: Event) -> Gap | None:
         return None
     since = int(gap.delivered_until.timestamp()) if gap.delivered_until else 0
     return lost_node(gap.node_id or "", since, int((gap.removed_at or event.event_time).timestamp()))
+
+
+def unexpired(gaps: Iterable[Gap], trails: Sequence[AccountFiles]) -> list[Gap]:
+    """Drops the restores and lost nodes from before the trails' first day. Raises OSError.
+
+    Other gaps stay, because they can be the reason why a trail starts late: files were removed early, or are elsewhere.
+    """
+    gaps = list(gaps)
+    losses = {gap for gap in gaps if gap.cause.startswith((RESTORE, "lost "))}
+    starts = [start.timestamp() for trail in trails if (start := trail.start())] if losses else []
+    first = min(starts, default=0)
+    return [gap for gap in gaps if gap not in losses or gap.last >= first]
 
 
 def removal_gaps(

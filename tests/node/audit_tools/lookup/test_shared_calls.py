@@ -6,7 +6,7 @@ import pytest
 
 from keycluster.cli.main import main
 from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, arn
-from tests.support.node.audit_tools.reading.plain_records import event, on_key, write_files
+from tests.support.node.audit_tools.reading.plain_records import add_regions_trail, event, on_key, write_files
 
 SESSION = f"ASIA{'B' * 16}"
 USER = {"type": "IAMUser", "accountId": ACCOUNT, "arn": f"arn:aws:iam::{ACCOUNT}:user/ci", "accessKeyId": "AKIA" * 5}
@@ -28,6 +28,7 @@ def test_a_user_takes_a_partners_role_and_uses_its_own_accounts_key(tmp_path, ca
         event(**call, account=OTHER, userIdentity=session, chain={"sessionOrigin": [guest(ACCOUNT)]}),
         event(**call, userIdentity=guest(OTHER), chain={"sessionOrigin": [USER]}),
     )
+    add_regions_trail(tmp_path)
     words = ["audit", "query", str(tmp_path), "--all-accounts", f"--caller={caller}", "--operation=Decrypt", "--json"]
     assert main(words) == 0
     assert len(capsys.readouterr().out.splitlines()) == 1

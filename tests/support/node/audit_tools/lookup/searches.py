@@ -3,7 +3,7 @@
 import time
 
 from keycluster.cluster.wire.trail import LookupEventsRequest
-from keycluster.node.audit.lookup_messages import Search
+from keycluster.node.audit.lookup_messages import Completeness, Search
 from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
 from keycluster.node.audit_tools.lookup.pages import STREAM_BYTES_MAX, Caches, search_page
 from keycluster.node.audit_tools.reading.account_files import AccountFiles
@@ -11,14 +11,21 @@ from tests.support.node.audit_tools.reading.delivered import ACCOUNT
 from tests.support.node.audit_tools.summaries import summarise
 
 
-def all_pages(source, links=None, alias_key="", *, changes_node=True, stream_bytes=STREAM_BYTES_MAX, **fields):
+def all_pages(source, links=None, alias_key="", *, changes_node=True, stream_bytes=STREAM_BYTES_MAX, gaps=(), **fields):
     """With `changes_node`, each page comes from a node that has only the cursor."""
     files, cursor = AccountFiles(source, "us-east-1", ACCOUNT), ""
     caches = Caches(links=links or LinkIndexes(), stream_bytes_max=stream_bytes)
     for _ in range(1_000):
         if changes_node:
             caches.streams.clear()
-        search = Search(ACCOUNT, LookupEventsRequest(**fields), cursor, now=time.time(), alias_key=alias_key)
+        search = Search(
+            ACCOUNT,
+            LookupEventsRequest(**fields),
+            cursor,
+            now=time.time(),
+            alias_key=alias_key,
+            completeness=Completeness(gaps=gaps),
+        )
         page = search_page(files, caches, search, seconds=0)
         yield page.response
         if not (cursor := page.cursor):

@@ -53,3 +53,8 @@ def write_files(directory: Path, *events: dict[str, Any]) -> None:
         path = directory / f"AWSLogs/{account}/CloudTrail/us-east-1/{time:%Y/%m/%d}" / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(gzip.compress(json.dumps({"Records": [one]}, separators=(",", ":")).encode()))
+
+
+def add_regions_trail(directory: Path) -> None:
+    """Adds the region's own trail, with no records. Without it, a search of files is incomplete."""
+    (directory / f"AWSLogs/{'0' * 12}/CloudTrail/us-east-1").mkdir(parents=True, exist_ok=True)
