@@ -138,13 +138,18 @@ def start_writeback(descriptor: int, offset: int, size: int) -> None:
             os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_DONTNEED)
 
 
+def default_mode() -> int:
+    """Returns the mode that the umask gives a new file."""
+    umask = os.umask(0o077)  # It can't be read without setting it.
+    os.umask(umask)
+    return 0o666 & ~umask
+
+
 def apply_umask(descriptor: int) -> None:
     """Gives a file the default mode for new files, if the system and the file system have modes."""
     if hasattr(os, "fchmod"):
-        umask = os.umask(0o077)  # It can't be read without setting it.
-        os.umask(umask)
         with suppress(OSError):
-            os.fchmod(descriptor, 0o666 & ~umask)
+            os.fchmod(descriptor, default_mode())
 
 
 def others_can_read(file: os.stat_result) -> bool:
@@ -160,7 +165,7 @@ def make_private(descriptor: int) -> bool:
     import fcntl  # noqa: PLC0415  # Windows lacks it.
 
     before = os.fstat(descriptor)
-    if not hasattr(fcntl, "F_SETLEASE") or before.st_uid != os.geteuid():
+    if not hasattr(fcntl, "F_SETLEASE"):
         return False
     with suppress(OSError):
         os.fchmod(descriptor, 0o600)

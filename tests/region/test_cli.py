@@ -257,6 +257,7 @@ def test_only_an_encrypted_file_is_replaced_unasked(shell: Shell, tmp_path: Path
 def test_a_file_goes_through_pipes(region: DevRegion, tmp_path: Path) -> None:
     """The summary shows the true size, and isn't written to the same file as the content."""
     notes = tmp_path / "notes"
+    notes.touch(0o600)  # No plaintext is appended to a file that others can read.
     notes.write_bytes(b"notes, ")
     script = (
         'set -e; key=$("$0" -m keycluster key create)\n'

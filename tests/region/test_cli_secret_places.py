@@ -5,12 +5,15 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from argparse import Namespace
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from keycluster.cli.common import files
-from keycluster.cli.common.secret_places import RISKS_VARIABLE
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.secret_places import RISKS_VARIABLE, accepted_risks, keep_private
 from keycluster.cli.parser import commands_with
 from keycluster.cli.tree import build_parser
 from keycluster.node.system import hardening
@@ -276,6 +279,23 @@ def test_a_new_file_from_the_shell_becomes_private_unless_somebody_has_opened_it
         assert redirect() == (1, 0o644, False)
     config.unlink()
     assert redirect() == (0, 0o600, True)
+
+
+@pytest.mark.parametrize(
+    ("umask", "mode", "expected"), [(0o022, 0o640, 0o640), (0o027, 0o640, 0o600), (0o022, 0o664, 0o600)]
+)
+def test_only_the_umasks_readers_are_removed_whoever_owns_the_file(tmp_path, monkeypatch, umask, mode, expected):
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)  # As under sudo.
+    before = os.umask(umask)
+    try:
+        with (tmp_path / "token").open("w") as file, accepted_risks(Namespace()):
+            os.fchmod(file.fileno(), mode)
+            os.umask(0o077)  # As after hardening.
+            with pytest.raises(CommandFailed) if expected == mode else nullcontext():
+                keep_private(file.fileno(), "token")
+    finally:
+        os.umask(before)
+    assert (tmp_path / "token").stat().st_mode & 0o777 == expected
 
 
 @pytest.mark.parametrize("line", SAVES)

@@ -31,6 +31,8 @@ class Risk(StrEnum):
 
 
 _accepted: ContextVar[frozenset[str]] = ContextVar("accepted_risks", default=frozenset())
+_shell_mode: ContextVar[int] = ContextVar("shell_mode", default=0o644)
+"""The mode of a file that the shell creates. It is read before the command runs, because hardening changes the umask."""
 
 
 def add_risk_option(parser: argparse.ArgumentParser) -> None:
@@ -49,7 +51,7 @@ def add_risk_option(parser: argparse.ArgumentParser) -> None:
 def accepted_risks(options: argparse.Namespace) -> Iterator[None]:
     """Lifts, within the block, the checks that the options or the environment variable name."""
     names = {*vars(options).get("accepted_risks", ()), *os.environ.get(RISKS_VARIABLE, "").replace(",", " ").split()}
-    with _accepted.set(frozenset(names)):
+    with _accepted.set(frozenset(names)), _shell_mode.set(system.default_mode()):
         yield
 
 
@@ -61,12 +63,14 @@ def keep_private(descriptor: int, name: str) -> None:
     """Raises CommandFailed if others could read a secret that is written to this open file.
 
     `COMMAND > FILE` creates an empty file under the shell's umask, which is made private instead. A file with content
-    may have its mode for a reason, as in `keycluster env --profile NAME >> ~/.aws/config`.
+    or with other readers may have its mode for a reason, such as a service's group.
     """
     found = os.fstat(descriptor)
     if Risk.READABLE_FILE in _accepted.get() or not stat.S_ISREG(found.st_mode) or not system.others_can_read(found):
         return
-    if found.st_size or not system.make_private(descriptor):
+    # Only the read bits are compared, because sudo adds 022 to the shell's umask.
+    is_prepared = found.st_size or (found.st_mode ^ _shell_mode.get()) & (stat.S_IRGRP | stat.S_IROTH)
+    if is_prepared or not system.make_private(descriptor):
         remedy = "run `chmod 600` on it first, on a file system that has modes"
         raise _refusal(Risk.READABLE_FILE, f"others can read {name}, so it gets no secret", remedy)
 
