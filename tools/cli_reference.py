@@ -57,9 +57,9 @@ These have the same meaning in every synopsis that shows them, unless the comman
 | status | meaning |
 | --- | --- |
 | 0 | success |
-| 1 | failure, with the reason on standard error |
+| 1 | failure or an [incomplete result](../start/usage.md#incomplete-results), with the reason on standard error |
 | 2 | usage error |
-| 130 | interrupted with Ctrl-C |
+| 130 | interrupted with Ctrl-C, or a bulk change ended by SIGTERM |
 
 `data verify`, `data mac --check`, `audit verify`, `iam simulate`, `test simulate` and `test torture` exit with 1 for a
 negative result, and with 2 if they could not run. `node run` and `hsm run` exit with 1 if a restart can't help, with 75

@@ -470,6 +470,26 @@ def test_an_interrupted_bulk_change_says_what_it_did_and_what_remains(scene, lin
     interrupt_twice(scene, line, first=2 if noun == "grant" else 1)
 
 
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_ends_a_bulk_change_with_a_report_in_json(scene, monkeypatch, number):
+    names, real = [f"signal-{number}-{each}" for each in "abc"], KeyClient._call
+    scene.ok(*(f"account create {name} --save {name}.json" for name in names))
+    changes = []
+
+    async def signalled(client, operation, request, timeout):
+        if operation.is_change and changes:
+            assert callable(signal.getsignal(number))  # Otherwise the signal would end pytest.
+            os.kill(os.getpid(), number)
+            await anyio.sleep_forever()
+        changes.extend([operation] * operation.is_change)
+        return await real(client, operation, request, timeout)
+
+    monkeypatch.setattr(KeyClient, "_call", signalled)
+    status, _, said = scene.run(f"account suspend {' '.join(names)} --json")
+    report = json.loads(said)
+    assert (status, len(report["done"]), len(report["remaining"])) == (130, 1, 2)
+
+
 def test_an_interrupted_change_of_all_keys_says_what_it_did_and_what_remains(tmp_path_factory):
     def are_settled(primary):
         lists = (scene.json(f"key list --long --region {region}")["Keys"] for region in (HOME, AWAY))

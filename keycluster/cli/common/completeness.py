@@ -5,8 +5,11 @@ what it has, and then calls `require_complete`. These are no omissions: the reco
 days that have expired, and whatever an explicit limit cuts off.
 """
 
+import signal
+import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from types import FrameType
 from typing import Final
 
 from keycluster.cli.common.output import CommandFailed, DetailedFailure
@@ -43,11 +46,29 @@ def cut_by_default(given: int | None, noun: str) -> list[str]:
 
 
 @contextmanager
+def _sigterm_as_ctrl_c() -> Iterator[None]:
+    def interrupt(_number: int, frame: FrameType | None) -> None:
+        # An event loop may have its own handler, and a script's background job ignores SIGINT.
+        handler = signal.getsignal(signal.SIGINT)
+        (handler if callable(handler) else signal.default_int_handler)(signal.SIGINT, frame)
+
+    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        yield
+        return
+    signal.signal(signal.SIGTERM, interrupt)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+@contextmanager
 def bulk_change() -> Iterator[BulkChange]:
-    """Adds the work that is done and the work that remains to a failure or Ctrl-C inside the block."""
+    """Adds the work that is done and the work that remains to a failure, Ctrl-C or SIGTERM inside the block."""
     change = BulkChange()
     try:
-        yield change
+        with _sigterm_as_ctrl_c():
+            yield change
     except (CommandFailed, KeyboardInterrupt, BaseExceptionGroup) as cause:
         is_bug = isinstance(cause, BaseExceptionGroup) and cause.split(KeyboardInterrupt)[1] is not None
         if is_bug or not (change.done or len(change.remaining) > 1):  # A single call's error says it all.
