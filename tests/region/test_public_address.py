@@ -84,6 +84,9 @@ def test_clients_get_the_address_and_nodes_certify_it(tmp_path, run):
         run(region, "endpoints", "export", tmp_path / "console.json")
 
         run(region, "region", "address", "set", url, "--system-cas")
+        assert "system's CAs" in run(region, "region", "address", "set", url).out
+        assert "region's CA" in run(region, "region", "address", "set", url, "--no-ca-file").out
+        run(region, "region", "address", "set", url, "--system-cas")
         assert "AWS_CA_BUNDLE" not in json.loads(run(region, "env", "--json").out)
         assert "no public address" in run(region, "region", "address", "unset").out
         assert url not in run(region, "env").out

@@ -29,7 +29,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     trust = set_parser.add_mutually_exclusive_group()
     trust.add_argument("--ca-file", type=Path, metavar="FILE", help="the CA certificates (PEM) that verify the address")
     trust.add_argument("--system-cas", action="store_true", help="clients verify the address with their system's CAs")
-    trust.add_argument("--no-ca-file", action="store_true", help="forget the CA certificates of an earlier --ca-file")
+    trust.add_argument("--no-ca-file", action="store_true", help="forget an earlier --ca-file or --system-cas")
     region_command(verbs, "show", "show the public address", _show)
     region_command(verbs, "unset", "delete the public address, and remove it from the nodes' certificates", _unset)
 
@@ -47,10 +47,14 @@ def _set(options: argparse.Namespace, output: Output) -> None:
         stored = None if address is None else address.ca_certificates
         wanted = "" if options.system_cas or options.no_ca_file else pem
         trusted = kept("--ca-file", wanted, stored=stored, default="")
+        chosen = options.system_cas if wanted is not None else None
+        uses_system_cas = kept(
+            "--system-cas", chosen, stored=address.uses_system_cas if address else None, default=False
+        )
         await client.set_public_address(
             url=options.url,
             ca_certificates=trusted if pem is not None else trusted or None,
-            uses_system_cas=options.system_cas or None,
+            uses_system_cas=uses_system_cas or None,
         )
         return await client.list_nodes()
 
