@@ -98,10 +98,20 @@ def _slips(
             yield of_actions, f"{_quoted(pattern)} matches no action that a guardrail can deny"
     actions = strings(statement.get("Action", "*"))
     with suppress(OverBudget):  # Then it isn't certain.
+        if _misses_re_encrypt(strings(statement.get(of_actions, [])), meter):
+            yield of_actions, 'there is no action "kms:ReEncrypt" (did you mean kms:ReEncrypt*?)'
         if own_actions(actions, meter)[0]:  # Other services' statements mean nothing here.
             yield from (("Condition", one) for one in _account_slips(statement.get("Condition", {}), is_deny=is_deny))
         if resources := strings(statement.get(of_resources, [])):
             yield from ((of_resources, one) for one in _resource_slips(actions, resources, kind, meter))
+
+
+def _misses_re_encrypt(patterns: Sequence[str], meter: Meter) -> bool:
+    """ReEncrypt is an operation, but no action. A policy from AWS may list it beside the two that it needs."""
+    if "kms:reencrypt" not in map(str.lower, patterns):
+        return False
+    matcher = read_actions(patterns, meter)
+    return not any(matcher.matches(action, meter) for action in ("kms:reencryptfrom", "kms:reencryptto"))
 
 
 def _is_guarded(pattern: str, meter: Meter) -> bool:

@@ -47,6 +47,9 @@ def all_but(**elements):
 SLIPS = [
     *(deny(typed) for typed in ("kms:Encrpyt", "kms:Decrypt ", "kms:Sig", "ksm:Sign", "kns:Sign", "iam:GetUsers")),
     deny(["s3:GetObject", "kms:ReEncrpyt*"]),
+    deny("kms:ReEncrypt"),
+    deny(["kms:Decrypt", "kms:reencrypt"]),
+    all_but(NotAction="kms:ReEncrypt", Resource="*"),
     deny("cloudtrail:DescribeTrail"),
     all_but(NotAction="kms:Decrpyt", Resource="*"),
     deny("kms:*", **on("StringEquals", "aws:PrincipalAccount", ACCOUNT, "acme")),
@@ -65,7 +68,8 @@ SLIPS = [
     all_but(Action="kms:Decrypt", NotResource=ALIAS),
 ]
 SOUND = [
-    deny(["kms:ReEncrypt", "kms:SomethingNew", "iam:UploadServerCertificate", "iam:Upload*", "s3:GetObjetc"]),
+    *(deny(["kms:ReEncrypt", other]) for other in ("kms:ReEncryptFrom", "kms:ReEncryptTo", "kms:Re*")),
+    deny(["kms:SomethingNew", "iam:UploadServerCertificate", "iam:Upload*", "s3:GetObjetc"]),
     deny(["fms:TagResource", "dms:TagResource"]),
     allow("kms:Encrpyt", Resource=ALIAS, **on("StringEquals", "aws:PrincipalAccount", "acme")),
     {"Effect": "Deny", "NotAction": "kms:Encrpyt", "Resource": ALIAS},
