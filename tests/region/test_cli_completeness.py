@@ -375,6 +375,15 @@ def test_only_a_table_has_a_default_limit_and_only_an_explicit_one_is_no_omissio
     assert len(scene.ok(f"{line} --json")) > len(scene.ok(f"{line} --json --limit 1"))
 
 
+def test_parts_that_no_other_account_can_read_are_no_omission(scene):
+    tenant = scene.json(f"iam whoami {TENANT}")["Account"]
+    for actions, status in (("kms:*", 0), ("kms:DescribeKey", 1)):
+        scene.write("shared.json", policy(allow("kms:*", "123456789012"), allow(actions, tenant)))
+        arn = scene.json("key create --policy shared.json")["KeyMetadata"]["Arn"]
+        found, _, said = scene.run(f"key describe {arn} {TENANT}")
+        assert (found, "Aliases" in said, "Grants" in said) == (status, False, bool(status)), said
+
+
 def test_a_damaged_trail_is_not_verified(scene):
     assert scene.run("audit verify damaged")[0] == 1
 
