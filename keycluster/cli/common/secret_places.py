@@ -32,7 +32,7 @@ class Risk(StrEnum):
 
 _accepted: ContextVar[frozenset[str]] = ContextVar("accepted_risks", default=frozenset())
 _shell_mode: ContextVar[int] = ContextVar("shell_mode", default=0o644)
-"""The mode of a file that the shell creates. It is read before the command runs, because hardening changes the umask."""
+"""The mode of a file that the shell creates. It is read early, because hardening changes the umask."""
 
 
 def add_risk_option(parser: argparse.ArgumentParser) -> None:

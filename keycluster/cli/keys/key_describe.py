@@ -24,6 +24,8 @@ GRANTS_MAX: Final = 100
 GRANT_LINES_MAX: Final = 10
 _INAPPLICABLE: Final = ("UnsupportedOperationException", "KMSInvalidStateException")
 """The errors for a part that this type of key, or a key in this state, doesn't have."""
+_OWNER_ONLY: Final = ("Aliases", "Tags", "LastUsage")
+"""No policy can let another account read these parts, so its description is complete without them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +40,7 @@ class _Part:
 def describe(options: argparse.Namespace, output: Output) -> None:
     found: dict[str, Any] = {}
     errors: dict[str, str] = {}
+    withheld: list[str] = []
 
     async def act(client: KeyClient) -> wire.KeyMetadata:
         key = (await client.describe_key(key_id=options.key)).key_metadata
@@ -47,6 +50,9 @@ def describe(options: argparse.Namespace, output: Output) -> None:
                 found[part.json_key] = await fetch(client, key.arn or key.key_id)
             except keycluster.errors.KmsError as refusal:
                 errors[part.json_key] = refusal.code
+        denied = [name for name in _OWNER_ONLY if errors.get(name) == "AccessDeniedException"]
+        if denied and (await client.sts.get_caller_identity()).account != key.aws_account_id:
+            withheld.extend(denied)
         return key
 
     key = with_client(options, act)
@@ -55,13 +61,16 @@ def describe(options: argparse.Namespace, output: Output) -> None:
         code = errors.get(part.json_key)
         if code is None:
             lines = part.lines(found[part.json_key]) or ["-"]
+        elif part.json_key in withheld:
+            lines = ["? (only for the key's account)"]
         else:
             lines = [f"? (needs {part.action})" if code == "AccessDeniedException" else f"? ({code})"]
         rows += [["" if number else part.label, line] for number, line in enumerate(lines)]
     if (grants := found.get("Grants")) is not None:
         found |= {"Grants": grants.grants, "GrantsTruncated": grants.truncated}
     output.table(["", ""], rows, value={"KeyMetadata": key, **found, **({"Errors": errors} if errors else {})})
-    require_complete(f"{name} can't be read: {code}" for name, code in errors.items() if code not in _INAPPLICABLE)
+    missing = {name: code for name, code in errors.items() if code not in _INAPPLICABLE and name not in withheld}
+    require_complete(f"{name} can't be read: {code}" for name, code in missing.items())
 
 
 def _metadata_rows(key: wire.KeyMetadata) -> Iterator[list[str]]:
