@@ -157,6 +157,11 @@ def test_files_without_the_regions_own_trail_are_incomplete(trail, capsys):
     assert "incomplete" not in query(capsys, trail, "--succeeded").err
 
 
+def test_a_whole_store_needs_no_trail_of_the_region(trail, capsys):
+    (trail / "keycluster/digest-keys").mkdir(parents=True)
+    assert "incomplete" not in query(capsys, trail, "--succeeded").err
+
+
 @pytest.mark.parametrize(("day", "is_said"), [("2025-11-30", False), ("2025-12-01", True)])
 def test_a_restore_is_no_omission_once_its_days_have_expired(trail, capsys, day, is_said):
     write_files(trail, event(f"{day}T10:00:00", "RestoreRegion", account="0" * 12))

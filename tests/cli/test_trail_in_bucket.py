@@ -63,8 +63,7 @@ def test_bucket_is_read_like_a_folder(command: str, folder: Path, capfd: pytest.
     said = []
     for place in ([str(folder)], [str(PLACE)], [str(PLACE), str(folder)]):
         before, _, after = command.partition("PLACE")
-        status = int("query" in before)  # These files lack the region's own trail.
-        assert main([*before.split(), *place, *after.split()]) == status
+        assert main([*before.split(), *place, *after.split()]) == 0
         said.append(capfd.readouterr())
     assert said[0].out.count("\n") > 1
     assert said[0] == said[1] == said[2]
