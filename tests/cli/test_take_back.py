@@ -172,7 +172,8 @@ async def test_both_sides_of_a_fork_decrypt(tmp_path, monkeypatch):
         await region.stop("n0")
         shutil.rmtree(region.data("n0"))
         shutil.move(tmp_path / "before", region.data("n0"))
-        monkeypatch.setattr(rollback, "LOOK_S_MAX", 0)  # As if the store were slow, so that the region serves.
+        for limit in ("LOOK_S_MAX", "LATE_SEGMENTS_READ"):  # Nothing proves the rollback, so the region serves.
+            monkeypatch.setattr(rollback, limit, 0)
         await region.start("n0")
         async with client_of(region, "n0") as client:
             blobs.append(await encrypted_after_rotation(region, client, key))

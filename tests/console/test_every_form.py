@@ -80,6 +80,8 @@ def test_every_form_works_with_only_its_required_fields(site):
         view, form, button = found
         fresh = dict.fromkeys(("name", "alias", "policy_name"), f"new-{next(numbers)}")
         fields = required_fields(form, samples | fresh)
+        if name[1][1].endswith("/import"):  # One of two fields is required, which HTML can't express.
+            fields["days"] = "30"
         if button.text in INVERSES:
             result = view.press(form, form.all("button")[0], fields).submit(button.text)
         else:

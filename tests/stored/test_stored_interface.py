@@ -41,6 +41,8 @@ INSTALLED = {
     "hsm node --config /etc/keycluster/hsm-a.toml": "hsm run",
 }
 """Maps the command lines that releases have installed on users' machines to the commands that they must run."""
+NEW_DEFAULTS = {"key list": {"limit": "None"}}
+"""The defaults that changed on purpose. The changelog has the upgrade step of each."""
 
 
 def test_every_command_and_flag_parses_to_the_same_values():
@@ -49,7 +51,7 @@ def test_every_command_and_flag_parses_to_the_same_values():
     assert len(RELEASED["commands"]) > 200
     for shortest, defaults, changes in RELEASED["commands"]:
         for line, changed in {shortest: {}, **changes}.items():
-            expected = defaults | changed
+            expected = defaults | NEW_DEFAULTS.get(shortest, {}) | changed
             values = parsed(root, line)
             assert {name: values.get(name) for name in expected} == expected, line
 

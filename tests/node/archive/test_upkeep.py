@@ -8,7 +8,7 @@ import trio
 
 from keycluster.cluster.environment import ObjectStoreFailed
 from keycluster.cluster.schema.keys.records import load_key
-from keycluster.node.archive import archiver, snapshot_writer
+from keycluster.node.archive import archiver, rollback, snapshot_writer
 from keycluster.node.archive.names import parse_part, parse_segment
 from keycluster.node.backup import format as backup_format
 from keycluster.node.backup import producer
@@ -172,7 +172,10 @@ def test_a_damaged_segment_is_noticed_and_replaced():
 
 
 @pytest.mark.parametrize("segments", [1, 3])
-def test_a_rolled_back_disk_begins_a_new_timeline(segments):
+def test_a_rolled_back_disk_begins_a_new_timeline(segments, monkeypatch):
+    """Without proof of the rollback, which would hold the region (test_rollback.py), the fork is still noticed."""
+    monkeypatch.setattr(rollback, "LATE_SEGMENTS_READ", 0)
+
     async def body(scene):
         node = await quiet_node(scene)
         old_disk = node.disk.files()
