@@ -19,12 +19,15 @@ from keycluster.node.pkcs11.structures import (
     Gcm,
     Mechanism,
     Mechanisms,
+    RawSlotInfo,
     RawTokenInfo,
     Template,
     encoded,
 )
 
 SLOTS_MAX: Final = 1_024
+TOKEN_PRESENT: Final = 0x1
+"""A slot's flag CKF_TOKEN_PRESENT."""
 FOUND_AT_ONCE: Final = 1_024
 WRAPPED_BYTES_MAX: Final = 4_096
 """Maximum size of a wrapped key. An RSA-4096 private key has about 2,400 bytes."""
@@ -64,6 +67,7 @@ _U, _B, _UP, _P = c_ulong, c_char_p, POINTER(c_ulong), c_void_p
 _ARGUMENTS: Final[dict[str, tuple[Any, ...]]] = {
     "C_Initialize": (_P,),
     "C_GetSlotList": (c_ubyte, _P, _UP),
+    "C_GetSlotInfo": (_U, _P),
     "C_GetTokenInfo": (_U, _P),
     "C_GetMechanismList": (_U, _P, _UP),
     "C_InitToken": (_U, _B, _U, _B),
@@ -138,6 +142,11 @@ class Module:
         slots = (c_ulong * SLOTS_MAX)()
         self._call["C_GetSlotList"](True, slots, byref(count))
         return slots[: count.value]
+
+    def has_token(self, slot: int) -> bool:
+        info = RawSlotInfo()
+        self._call["C_GetSlotInfo"](slot, byref(info))
+        return bool(info.flags & TOKEN_PRESENT)
 
     def token_info(self, slot: int) -> TokenInfo:
         info = RawTokenInfo()

@@ -23,6 +23,10 @@ class FunctionList(ctypes.Structure):
     _fields_ = (("version", _Version), *((name, c_void_p) for name in FUNCTIONS))
 
 
+class RawSlotInfo(ctypes.Structure):
+    _fields_ = (("description", c_char * 64), ("maker", c_char * 32), ("flags", c_ulong), ("versions", _Version * 2))
+
+
 class RawTokenInfo(ctypes.Structure):
     _fields_ = (
         ("label", c_char * LABEL_BYTES),

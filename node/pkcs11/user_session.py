@@ -102,11 +102,15 @@ def _find_token(module: Module, label: str) -> tuple[int, TokenInfo]:
     matching, others = [], []
     for slot in module.slots():
         try:
-            info = module.token_info(slot)
+            info, is_present = module.token_info(slot), module.has_token(slot)
         except Pkcs11Error as error:
             others.append(f"a slot in which {error}")
         else:
-            if info.label == label:
+            # A NetHSM that is still locked is listed and described, but fails every login. That would count as a wrong
+            # PIN, and no PIN would be tried after the unlock.
+            if not is_present:
+                others.append(f"{info.label!r}, which is absent or locked")
+            elif info.label == label:
                 matching.append((slot, info))
             elif info.label:
                 others.append(repr(info.label))

@@ -59,6 +59,15 @@ async def test_a_faulty_slot_is_skipped_and_named_if_no_token_matches(config, fa
 
 
 @each_use
+async def test_a_locked_appliance_is_not_taken_for_a_wrong_pin(config, faults, use):
+    faults.order("locked", f"{CKR.USER_TYPE_INVALID} always")
+    with pytest.raises(REFUSED, match="absent or locked"):
+        await use(config)
+    faults.order("locked", "0")
+    await use(config)
+
+
+@each_use
 async def test_a_module_without_gcm_may_keep_the_login_in_each_session(config, faults, use):
     faults.order("gcm", f"{CKR.MECHANISM_INVALID} always")
     faults.order("session", f"{CKR.USER_NOT_LOGGED_IN} always")

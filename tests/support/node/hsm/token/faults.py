@@ -14,8 +14,16 @@ from tests.support.node.hsm.token.tokens import settings, softhsm_or_skip
 
 SOURCE = Path(__file__).with_name("faulty_module.c")
 FAULTY = (
-    *("C_GetSlotList", "C_GetTokenInfo", "C_Login", "C_CloseAllSessions", "C_GenerateKey", "C_UnwrapKey"),
-    *("C_EncryptInit", "C_Encrypt", "C_Decrypt"),
+    *(
+        "C_GetSlotList",
+        "C_GetSlotInfo",
+        "C_GetTokenInfo",
+        "C_Login",
+        "C_CloseAllSessions",
+        "C_GenerateKey",
+        "C_UnwrapKey",
+    ),
+    *("C_GenerateKey", "C_UnwrapKey", "C_EncryptInit", "C_Encrypt", "C_Decrypt"),
 )
 
 

@@ -10,7 +10,8 @@
  *
  * `ignored` with the number of an attribute orders that C_UnwrapKey leaves it out. `gcm` orders a fault of
  * C_EncryptInit with AES-GCM only. As with NetHSM's module, `slot` lists another slot first, for which C_GetTokenInfo
- * answers its code, and `session` makes C_EncryptInit answer its code in any session but the one of the login.
+ * answers its code, and `session` makes C_EncryptInit answer its code in any session but the one of the login. With
+ * `locked`, a slot has no token according to C_GetSlotInfo, and C_Login answers its code.
  *
  * The first call takes the order, unless it ends with `always`. Calls are counted in `<function>.calls`, a byte each.
  */
@@ -81,8 +82,15 @@ static word C_GetTokenInfo(word slot, word info, word c, word d, word e, word f,
     return slot == BAD_SLOT ? fault("slot") : module->functions[INDEX_C_GetTokenInfo](slot, info, c, d, e, f, g, h);
 }
 
+static word C_GetSlotInfo(word slot, word info, word c, word d, word e, word f, word g, word h) {
+    word code = module->functions[INDEX_C_GetSlotInfo](slot, info, c, d, e, f, g, h);
+    if (!code && fault("locked")) ((word *)info)[12] &= ~1UL; /* The flags follow 96 bytes of names. */
+    return code;
+}
+
 static word C_Login(word session, word user, word pin, word length, word e, word f, word g, word h) {
     word code = fault("C_Login");
+    if (!code) code = fault("locked");
     logged_in = session;
     return code ? code : module->functions[INDEX_C_Login](session, user, pin, length, e, f, g, h);
 }
@@ -123,6 +131,7 @@ word C_GetFunctionList(void **answer) {
     list = *module;
     list.functions[INDEX_C_GetSlotList] = C_GetSlotList;
     list.functions[INDEX_C_GetTokenInfo] = C_GetTokenInfo;
+    list.functions[INDEX_C_GetSlotInfo] = C_GetSlotInfo;
     list.functions[INDEX_C_Login] = C_Login;
     list.functions[INDEX_C_CloseAllSessions] = C_CloseAllSessions;
     list.functions[INDEX_C_GenerateKey] = C_GenerateKey;
