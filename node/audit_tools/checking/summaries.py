@@ -18,6 +18,7 @@ from keycluster.node.audit.summaries.builder import FileSummaryBuilder
 from keycluster.node.audit.summaries.content import DamagedSummary, Header, Section, checksum, records_lines
 from keycluster.node.audit.summaries.layout import base_name, folder_of
 from keycluster.node.audit_tools.checking.report import Finding
+from keycluster.node.audit_tools.reading.account_files import AccountFiles
 from keycluster.node.audit_tools.reading.events import split_records
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.finished_days import FinishedDays
@@ -86,7 +87,8 @@ class SummaryCheck:
 
         A late file may arrive meanwhile. So the files were `read` before the marks, and are listed again after them.
         """
-        finished = FinishedDays(source, "/".join(folder.split("/")[:4]) + "/")
+        _, account, _, region, *_ = folder.split("/")
+        finished = FinishedDays(source, AccountFiles(source, region, account).oldest_folder)
         if (stored := finished.summary(folder)) and not read <= stored.names <= set(source.names([Span(folder)])):
             self._findings.append(Finding(finished.summary_name(folder) or folder, MISLISTS))
 

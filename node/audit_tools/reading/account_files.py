@@ -23,7 +23,7 @@ class AccountFiles:
         self.account = account
         self.folder = f"{ROOT}{account}/{RECORDS}/{region}/"
         self._start = f"{account}_{RECORDS}_{region}_"
-        self.finished = FinishedDays(source, self.folder) if uses_summaries else None
+        self.finished = FinishedDays(source, self.oldest_folder) if uses_summaries else None
 
     def named(self, tail: str) -> TrailFile | None:
         name = f"{self.folder}{tail[:4]}/{tail[4:6]}/{tail[6:8]}/{self._start}{tail}"
@@ -55,6 +55,13 @@ class AccountFiles:
             if newest := next(filter(None, map(newest_in, self.source.names([Span(folder)]))), None):
                 return datetime(newest.year, newest.month, newest.day, tzinfo=UTC)
         return None
+
+    def oldest_folder(self) -> str:
+        """Returns the directory of the day of `start`, or one that sorts after all days.
+
+        The first directory won't do, because a versioned MinIO bucket still lists those whose files have expired.
+        """
+        return self.day_folder(start.date() if (start := self.start()) else date.max)
 
     def _days(self, folder: str, depth: int, first: str, last: str, *, reverse: bool = True) -> Iterator[str]:
         for inner in sorted(self.source.folders([folder]), reverse=reverse):

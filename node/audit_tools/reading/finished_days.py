@@ -5,28 +5,23 @@ day: its files expire one by one, and before its summary.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import cached_property
-from typing import Final
+from functools import cache
 
 from keycluster.node.audit.summaries import layout
-from keycluster.node.audit.summaries.layout import base_name, folder_of
-from keycluster.node.audit_tools.reading.files import DATED
+from keycluster.node.audit.summaries.layout import folder_of
 from keycluster.node.audit_tools.reading.sources import Source, SourceFailed, Span
 from keycluster.node.audit_tools.reading.summaries import UNUSABLE, StoredSummary
-
-_DEPTH: Final = 3
-"""The levels of directories below a region's: year, month and day."""
 
 
 class FinishedDays:
     """The finished days of one account in one region. It caches their marks, so it serves only one search or bill."""
 
-    def __init__(self, source: Source, folder: str) -> None:
-        """`folder` is the directory with the years of log files."""
+    def __init__(self, source: Source, oldest: Callable[[], str]) -> None:
+        """`oldest` returns the directory of the oldest day that has log files."""
         self.source = source
-        self._folder = folder
+        self._oldest = cache(oldest)
         self._months: dict[str, dict[str, list[str]]] = {}
         """The names of each month's marks, by their day's directory of log files."""
         self._fails = False
@@ -34,7 +29,7 @@ class FinishedDays:
     def summary_name(self, day_folder: str) -> str | None:
         """Returns the name of a day's fullest finished summary, unless the day must be listed. Raises OSError."""
         finished = list(filter(None, map(layout.summary_finished_by, self._marks(day_folder))))
-        return max(finished) if finished and not self._fails and day_folder > self._oldest else None
+        return max(finished) if finished and not self._fails and day_folder > self._oldest() else None
 
     def summary(self, day_folder: str) -> StoredSummary | None:
         """Returns a summary that covers all the day's log files, or None if the day must be listed. Raises OSError."""
@@ -58,17 +53,6 @@ class FinishedDays:
                     marks[layout.log_folder_of(name)].append(name)
                 self._months[month] = marks  # Only now: half a listing may lack a late file's mark.
         return self._months[month].get(day_folder, [])
-
-    @cached_property
-    def _oldest(self) -> str:
-        """The directory of the oldest dated day, or that of an empty month or year before it."""
-        folder, dated = self._folder, f"{self._folder}{DATED.year}/"
-        for _ in range(_DEPTH):
-            inner = (one for one in self.source.folders([folder]) if one >= dated and base_name(one[:-1]).isdigit())
-            if (found := min(inner, default=None)) is None:
-                break
-            folder = found
-        return folder
 
 
 def finished_summaries(days: Mapping[str, FinishedDays]) -> Iterator[tuple[str, StoredSummary]]:
