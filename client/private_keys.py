@@ -6,7 +6,7 @@ module reads the private attributes that its own backend reads.
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NoReturn, Self
+from typing import Final, NoReturn, Self
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
@@ -14,15 +14,13 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.asymmetric.padding import MGF, MGF1, OAEP, PSS, AsymmetricPadding, PKCS1v15
 from cryptography.hazmat.primitives.asymmetric.utils import NoDigestInfo, Prehashed
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
+from cryptography.utils import Buffer
 
 from keycluster.client.calls import to_bytes
 from keycluster.client.errors import InvalidCiphertextException
 from keycluster.client.sync_operations import SyncOperations
 from keycluster.cluster.key_specs import DIGEST, ENCRYPT_DECRYPT, KEY_AGREEMENT, RAW, SIGN_VERIFY
 from keycluster.cluster.wire.operations import GetPublicKeyResponse
-
-if TYPE_CHECKING:
-    from cryptography.utils import Buffer
 
 MESSAGE_BYTES_MAX: Final = 4096
 

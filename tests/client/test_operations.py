@@ -1,10 +1,12 @@
 """The client's methods match the wire's request and response types exactly."""
 
+import importlib
 import inspect
 import re
 import types
 import typing
 from collections.abc import Awaitable, Sequence
+from contextlib import suppress
 
 import msgspec
 import pytest
@@ -143,6 +145,18 @@ def test_public_names_are_what_all_says() -> None:
     assert set(keycluster.__all__) <= set(dir(keycluster))
     with pytest.raises(AttributeError, match="no_such_name"):
         keycluster.no_such_name  # noqa: B018
+
+
+@pytest.mark.parametrize("name", ["keycluster", "keycluster.hsm", "keycluster.testing"])
+def test_every_public_name_has_a_signature(name: str) -> None:
+    """Documentation generators and `create_autospec` evaluate annotations, so their names must exist at run time."""
+    module = importlib.import_module(name)
+    own = [one for one, value in vars(module).items() if getattr(value, "__module__", "") == name and one[0] != "_"]
+    for public in (getattr(module, one) for one in getattr(module, "__all__", own)):
+        members = inspect.getmembers(public, callable) if inspect.isclass(public) else []
+        for member in filter(callable, [public, *(value for one, value in members if one[0] != "_")]):
+            with suppress(TypeError, ValueError):  # Built-in functions may have none.
+                inspect.signature(member)
 
 
 def test_errors_holds_every_error_of_the_wire() -> None:
