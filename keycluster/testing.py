@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
-from os import PathLike, environ, fspath, getpid
+from os import PathLike, devnull, environ, fspath, getpid
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -84,6 +84,7 @@ class LocalRegion:
             "NO_PROXY": exempt,
             "no_proxy": exempt,
             **{f"AWS_ENDPOINT_URL_{service}": self.url for service in ("KMS", "IAM", "STS")},
+            "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS": "false",  # If ~/.aws/config says true, calls would go to Amazon.
             "AWS_REGION": self.endpoints.region,
             "AWS_DEFAULT_REGION": self.endpoints.region,
             "AWS_ACCESS_KEY_ID": self.endpoints.credentials.access_key_id,
@@ -123,6 +124,14 @@ class LocalAccount(LocalRegion):
         return self._cleanup.enter_context(closing(super().client(service, credentials=credentials, **options)))
 
 
+_WITHOUT_DEVELOPERS_SETTINGS: Final = {
+    "profile": (None, None, None, None),
+    "config_file": (None, None, devnull, None),
+    "credentials_file": (None, None, devnull, None),
+}
+"""Overrides for botocore, so that neither a missing profile nor a setting in ~/.aws affects a test's clients."""
+
+
 def _boto3_session() -> Any:
     try:
         import boto3  # noqa: PLC0415
@@ -130,7 +139,7 @@ def _boto3_session() -> Any:
         import botocore.session  # noqa: PLC0415
     except ImportError:
         raise ImportError("this needs boto3: in Keycluster's source directory, run pip install '.[aws]'") from None
-    session = botocore.session.get_session()
+    session = botocore.session.Session(session_vars=_WITHOUT_DEVELOPERS_SETTINGS)
     created = boto3.Session(botocore_session=session)
     session.set_default_client_config(botocore.config.Config(proxies={}))  # A proxy can't reach our loopback address.
     session.register_component("data_loader", _model_loader())
@@ -230,7 +239,7 @@ def keycluster_account_env(keycluster_account: LocalAccount, monkeypatch: pytest
 
 
 def _set_environment(region: LocalRegion, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("AWS_PROFILE", "AWS_SESSION_TOKEN", "AWS_SECURITY_TOKEN", "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"):
+    for name in ("AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_SESSION_TOKEN", "AWS_SECURITY_TOKEN"):
         monkeypatch.delenv(name, raising=False)
     for name, value in region.environment().items():
         monkeypatch.setenv(name, value)

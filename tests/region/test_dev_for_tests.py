@@ -221,6 +221,10 @@ def test_the_fixtures_work_as_the_manual_shows_behind_a_proxy_and_beside_moto(tm
     leftovers = {"AWS_SESSION_TOKEN": "from-another-login", "AWS_EC2_METADATA_DISABLED": "true"}
     leftovers |= dict.fromkeys(("HTTP_PROXY", "http_proxy"), f"http://127.0.0.1:{free_port()}")
     leftovers |= dict.fromkeys(("NO_PROXY", "no_proxy"), "example.com")
+    (tmp_path / "aws-config").write_text("[default]\nignore_configured_endpoint_urls = true\n")
+    leftovers |= dict.fromkeys(("AWS_PROFILE", "AWS_DEFAULT_PROFILE"), "absent")
+    leftovers |= {"AWS_CONFIG_FILE": str(tmp_path / "aws-config")}
+    leftovers |= dict.fromkeys(("HTTPS_PROXY", "https_proxy"), leftovers["HTTP_PROXY"])  # No call can reach Amazon.
     (tmp_path / "test_beside_moto.py").write_text(BESIDE_MOTO)
     ran = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
