@@ -93,7 +93,7 @@ def approved(client, call):
 
 def test_a_script_opens_a_thousand_accounts_with_one_approval_and_is_repeatable(tmp_path):
     names = [f"customer-{number}" for number in range(1_000)]
-    (tmp_path / "names.txt").write_text("\n".join(names))
+    (tmp_path / "names.txt").write_text("\r\n".join(["# new from sales", "", f'"{names[0]}",', *names[1:]]), "utf-16")
     trust = {"Effect": "Allow", "Principal": {"AWS": "111122223333"}, "Action": "sts:AssumeRole"}
     (tmp_path / "trust.json").write_text(json.dumps({"Version": "2012-10-17", "Statement": [trust]}))
     script = [sys.executable, ROOT / "examples/onboard_accounts.py", "onboarding.json", "names.txt", "trust.json"]
