@@ -87,7 +87,7 @@ class Lifecycle:
     rotated: list[datetime] = field(default_factory=list)
     planned: list[datetime] = field(default_factory=list)
     cancelled: list[datetime] = field(default_factory=list)
-    is_deleted: bool = False
+    deleted: datetime | None = None
     is_managed: bool = False
 
     def note(self, event: Event) -> None:
@@ -111,7 +111,7 @@ class Lifecycle:
             case "CancelKeyDeletion":
                 self.cancelled.append(event.event_time)
             case "DeleteKey":
-                self.is_deleted = True
+                self.deleted = event.event_time
             case "ReplayRevocation":
                 self._note_replay(event)
 
@@ -136,7 +136,7 @@ class Lifecycle:
 
     def is_pending_at(self, time: datetime) -> bool:
         """Whether a deletion that was scheduled by that full hour can still be cancelled."""
-        return not self.is_deleted and self._end() <= time
+        return self.deleted is None and self._end() <= time
 
     def _end(self) -> datetime:
         """Returns the time at which billing for the key stopped.
@@ -149,7 +149,10 @@ class Lifecycle:
             del cancelled[0]  # It cancelled a deletion scheduled before the oldest record.
         if len(self.planned) > len(cancelled):
             return next_hour(max(self.planned))
-        return _NEVER if self.is_deleted else _OPEN  # If deleted, that was scheduled before the oldest record.
+        if self.deleted is None:
+            return _OPEN
+        # An account's erasure deletes keys that were never scheduled. One from before the records may have been.
+        return _NEVER if self.created is None else next_hour(self.deleted)
 
     def hours(self, begin: datetime, end: datetime) -> int:
         """Returns the billable hours between two full hours. A key with no creation record exists from `begin`."""

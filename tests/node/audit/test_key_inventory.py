@@ -7,8 +7,11 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from keycluster.cluster.schema.accounts.records import AccountState, SuspensionRecord
 from keycluster.cluster.schema.keys.records import KeyConfig, MultiRegion, key_row
 from keycluster.cluster.schema.records import Table, store
+from keycluster.cluster.schema.region.clock import load_clock
+from keycluster.cluster.schema.region.custody import Moment
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.key_inventory import AFTER_START_S, KEYS_PER_PART, LOOK_EVERY_S, InventoryRecorder
@@ -89,6 +92,17 @@ async def test_an_account_with_a_full_share_of_the_spool_holds_up_no_other():
     leader.room.take("segment", ACCOUNT, 800)
     await leader.recorder.look()
     assert [record.account for record in leader.spool.records] == [OTHER_ACCOUNT]
+
+
+async def test_an_erased_account_gets_none_after_the_next_day():
+    leader = Leader()
+    erased = load_clock(leader.machine.state).time
+    closure = SuspensionRecord(AccountState.CLOSED, Moment(erased, 0), erased, erased)
+    store(leader.machine.state, Table.SUSPENSIONS, ACCOUNT.encode(), closure)
+    for _ in range(4):
+        await leader.recorder.look()
+        leader.machine.pass_time(DAY_S)
+    assert len(leader.parts()) == 2
 
 
 async def test_a_restore_has_nothing_to_replay_for_it(tmp_path):

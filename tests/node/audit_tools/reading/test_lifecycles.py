@@ -40,6 +40,8 @@ def hours(*events: tuple[str, str], month: Month = MONTH) -> int:
         ([(CREATE, "2026-10-01T10:00:00"), (PLAN, "2026-11-28T10:00:00")], 0),
         ([(CREATE, "2026-10-01T10:00:00"), (PLAN, "2026-12-02T00:00:00"), (DELETE, "2026-12-09T00:00:00")], 24),
         ([(CREATE, "2026-10-01T10:00:00"), (PLAN, "2026-12-02T00:00:00"), (CANCEL, "2027-01-01T10:00:00")], HOURS),
+        ([(CREATE, "2026-10-01T10:00:00"), (DELETE, "2026-12-02T00:00:00")], 24),  # Its account was erased.
+        ([(CREATE, "2026-10-01T10:00:00"), (DELETE, "2027-01-09T00:00:00")], HOURS),
         ([(CANCEL, "2026-12-10T00:00:00")], HOURS),
         ([(CANCEL, "2026-12-10T00:00:00"), (PLAN, "2026-12-31T00:00:00")], HOURS - 24),
         ([(DELETE, "2026-12-10T00:00:00")], 0),  # It was planned before the oldest record.
