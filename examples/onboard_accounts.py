@@ -47,7 +47,7 @@ def main(endpoints: str, names_file: str, trust_file: str) -> int:
                 failures += 1
                 print(f"{name}: {result}", file=sys.stderr)
             else:
-                print(name, result.role_arn, "created" if result.is_new else "exists")
+                print(name, result.role_arn, "created" if result.is_new else f"exists, created by {result.creator}")
     return 1 if failures else 0
 
 

@@ -48,11 +48,14 @@ def test_the_guides_guardrail_denies_only_what_it_claims(tmp_path):
         operator = stack.enter_context(SyncKeyClient.from_endpoints(region.endpoints_file))
 
         def root_of(name, account=None):
-            made = operator.create_account(name=name, account=account)
+            return client_with(operator.create_account(name=name, account=account))
+
+        def client_with(made):
             key = Credentials(made.access_key_id, made.secret_access_key)
             return stack.enter_context(SyncKeyClient.from_endpoints(region.endpoints_file, credentials=key))
 
-        owner, platform, third = root_of("acme"), root_of("platform", "111122223333"), root_of("third")
+        third_id = "444455556666"
+        owner, platform, third = root_of("acme"), root_of("platform", "111122223333"), root_of("third", third_id)
         operator.set_guardrail(policy=guardrail)
         public = {"Effect": "Allow", "Principal": "*", "Action": "kms:*", "Resource": "*"}
         key = owner.create_key(policy=json.dumps({"Version": "2012-10-17", "Statement": [public]})).key_metadata.arn
@@ -65,7 +68,14 @@ def test_the_guides_guardrail_denies_only_what_it_claims(tmp_path):
             owner.schedule_key_deletion(key_id=key, pending_window_in_days=days)
             owner.cancel_key_deletion(key_id=key)
         owner.enable_key(key_id=key)
+        trust = {"Effect": "Allow", "Principal": {"AWS": third_id}, "Action": "sts:AssumeRole"}
+        document = json.dumps({"Version": "2012-10-17", "Statement": [trust]})
+        role = owner.iam.create_role(role_name="shared", assume_role_policy_document=document).role.arn
+        third.iam.create_user(user_name="ann")
+        third.iam.attach_user_policy(user_name="ann", policy_arn="arn:aws:iam::aws:policy/AdministratorAccess")
+        ann = client_with(third.iam.create_access_key(user_name="ann").access_key)
         denied = [
+            lambda: ann.sts.assume_role(role_arn=role, role_session_name="ann"),
             lambda: third.encrypt(key_id=key, plaintext=b"x"),
             lambda: third.encrypt(key_id=key.partition(":key/")[0] + ":alias/data", plaintext=b"x"),
             lambda: third.decrypt(ciphertext_blob=blob),
@@ -78,6 +88,14 @@ def test_the_guides_guardrail_denies_only_what_it_claims(tmp_path):
         operator.set_guardrail(policy="")
         for call in denied:
             call()
+
+
+def test_an_operator_audits_others_while_their_own_account_is_suspended(tmp_path):
+    with dev_region(tmp_path / "region", "--nodes", "1") as region:
+        assert region.operate("account", "create", "acme", "--save", str(tmp_path / "acme.json")).returncode == 0
+        assert region.operate("account", "suspend", "123456789012").returncode == 0
+        searched = region.operate("audit", "query", "--account", "acme")
+        assert searched.returncode == 0, searched.stderr
 
 
 def approved(client, call):
@@ -122,4 +140,7 @@ def test_a_script_opens_a_thousand_accounts_with_one_approval_and_is_repeatable(
         (first, accounts), (second, accounts_after) = run(), run()
     assert sorted(account.name for account in accounts) == sorted(names)
     assert first.count(" created\n") == len(names)
-    assert (second, accounts_after) == (first.replace(" created\n", " exists\n"), accounts)
+    assert (second, accounts_after) == (
+        first.replace(" created\n", f" exists, created by {key.access_key_id}\n"),
+        accounts,
+    )

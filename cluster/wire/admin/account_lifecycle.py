@@ -19,7 +19,8 @@ class CreateAccountRequest(Shape, frozen=True, kw_only=True):
     account: AccountText | None = None
     """The account's id, for example the one that it has in another region. If absent, the region draws one."""
     trust_policy: Annotated[str, Length(1, 8192)] | None = None
-    """If set, the first administrator is a role with this trust policy, and no root access key is created."""
+    """If set, the first administrator is a role with this trust policy, and no root access key is created. A
+    provider's ARN without an account, as in `arn:aws:iam:::oidc-provider/HOST`, gets the new account's id."""
     role_name: Annotated[str, Length(1, 64)] | None = None
     """That role's name. The default is `admin`."""
     claim: Claim | None = None
@@ -36,6 +37,9 @@ class CreateAccountResponse(Shape, frozen=True, kw_only=True):
     secret_access_key: str | None = None
     """The secret of the root's access key, which is shown only once."""
     role_arn: str | None = None
+    creator: str | None = None
+    """The id of the access key that created the account. This and `created` are present unless `is_new`."""
+    created: UnixSeconds | None = None
 
     def __repr__(self) -> str:
         return f"CreateAccountResponse(account={self.account!r}, name={self.name!r}, is_new={self.is_new})"

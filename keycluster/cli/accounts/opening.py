@@ -8,15 +8,16 @@ from typing import TYPE_CHECKING, Any, Final
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.new_credentials import NewCredentials, hand_over
 from keycluster.cli.common.nouns import noun
-from keycluster.cli.common.output import CommandFailed, Output
-from keycluster.cli.common.policy_documents import read_document
+from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.policy_documents import read_document, trusting_tokens
 
 if TYPE_CHECKING:
     from keycluster.cluster.wire.admin import CreateAccountResponse
 
 CREATE: Final = (
     "Opens an account with its first administrator: a root access key, or a role. Repeating the command changes "
-    "nothing, and writes no file. It fails if the name belongs to an account that was created with other options. An "
+    "nothing, and writes no file. It fails if the name belongs to an account that is suspended, or was created with "
+    "other options. An "
     "access key with the scope accounts needs no approval, unless it gives --id."
 )
 NAME: Final = "a permanent name of up to 63 lowercase letters, digits, dots, hyphens and underscores"
@@ -36,7 +37,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         description=CREATE,
         has_secret=True,
         custody=True,
-        examples=["acme --save acme.json", "acme --trust-policy trust.json"],
+        examples=["acme --save acme.json", "acme --issuer https://login.example.net --subject acme-admins:*"],
     )
     create.add_argument("name", type=_account_name, metavar="NAME", help=NAME)
     create.add_argument(
@@ -49,6 +50,10 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     administrator.add_argument(
         "--trust-policy", type=Path, metavar="FILE", help="create an administrator's role with this trust policy"
     )
+    administrator.add_argument(
+        "--issuer", metavar="URL", help="create an administrator's role for this issuer's identity tokens for --subject"
+    )
+    create.add_argument("--subject", metavar="SUB", help="the tokens' subject; * matches any characters")
     create.add_argument("--role-name", metavar="NAME", help="that role's name (default: admin)")
     create.set_defaults(save_env=None)
     name = region_command(
@@ -69,11 +74,16 @@ def _account_name(text: str) -> str:
 
 
 def _create(options: argparse.Namespace, output: Output) -> None:
-    if options.save is None:
+    if (options.issuer is None) is not (options.subject is None):
+        raise CommandFailed("--issuer and --subject go together", status=2)
+    if options.issuer is not None:  # The region puts its partition and the new id into the provider's ARN.
+        _report(_request(options, trusting_tokens("aws", "", options.issuer, options.subject)), output)
+        return
+    if options.trust_policy is not None:
         _report(_request(options, read_document(options.trust_policy)), output)
         return
     if options.role_name is not None:
-        raise CommandFailed("--role-name needs --trust-policy", status=2)
+        raise CommandFailed("--role-name needs --issuer or --trust-policy", status=2)
     # Names are permanent, so a request for one that exists returns no secret, and needs no file.
     if not with_client(options, lambda client: client.list_accounts(name=options.name)).accounts:
         try:
@@ -84,7 +94,7 @@ def _create(options: argparse.Namespace, output: Output) -> None:
             return
     _report(_request(options), output)
     if not output.json and not options.save.exists():
-        print(f"{options.save} wasn't written: {_new_root_key(options.name)}", file=sys.stderr)
+        print(f"{options.save} wasn't written: if it is yours, {_new_root_key(options.name)}", file=sys.stderr)
 
 
 def _request(options: argparse.Namespace, trust_policy: str | None = None) -> CreateAccountResponse:
@@ -127,6 +137,8 @@ def _facts(made: CreateAccountResponse) -> dict[str, Any]:
 def _report(made: CreateAccountResponse, output: Output) -> None:
     account = f"account {made.name} ({made.account})"
     lines = [f"created {account}" if made.is_new else f"{account} exists: nothing was changed"]
+    if made.creator and made.created:
+        lines.append(f"access key {made.creator} created it at {when(made.created)}")
     output.result(made, lines=lines + ([f"its administrator is {made.role_arn}"] if made.role_arn else []))
 
 

@@ -57,7 +57,14 @@ def _name_or_id(text: str) -> str:
 
 async def one_in_region(client: KeyClient, text: str | None) -> Account:
     """Returns the account with this name or id, or else the access key's."""
-    own = (await client.sts.get_caller_identity()).account or ""
+    from keycluster import errors
+
+    try:
+        own = (await client.sts.get_caller_identity()).account or ""
+    except errors.AccessDeniedException:
+        if text is None:
+            raise
+        own = ""  # Rule A3: an operator whose own account is suspended still reads the others, as an auditor.
     account = own if text is None else await account_id_of(client, text)
     return Account(account, is_own=account == own)
 

@@ -4,14 +4,16 @@ Under a quorum, a change that affects custody fails until officers have approved
 """
 
 import re
+from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
 from starlette.responses import Response
 
 from keycluster.client import errors
-from keycluster.cluster.policies import PolicyKind
-from keycluster.cluster.wire.admin import AccountEntry
+from keycluster.cluster.authorisation.first_administrator import check_first_administrator, with_account
+from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
+from keycluster.cluster.wire.admin import AccountEntry, CreateAccountResponse
 from keycluster.cluster.wire.admin.account_lifecycle import ACCOUNT_NAME
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
@@ -19,7 +21,6 @@ from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page, Section
-from keycluster.console.policy_risks import check_new_policy
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import PERMANENT, Impact
 from keycluster.reports.impacts import accounts as impacts
@@ -113,6 +114,12 @@ def _done(account: str, text: str) -> Done:
     return Done(url("/accounts/id", account), text)
 
 
+def _creation(found: CreateAccountResponse) -> str:
+    if not (found.creator and found.created):
+        return "No access key was created."
+    return f"Access key {found.creator} created it at {datetime.fromtimestamp(found.created, UTC):%F %T} UTC."
+
+
 async def _creation_form(page: Page) -> Response:
     return page.render("accounts/new.html")
 
@@ -121,13 +128,14 @@ async def _creation_form(page: Page) -> Response:
 async def create(page: Page) -> Change:
     name, trust_policy = _new_name(page), page.form.text("trust_policy")
     if trust_policy:
-        check_new_policy(trust_policy, PolicyKind.TRUST)
+        # The region draws the id, and this scope can't list the issuers.
+        check_first_administrator(with_account(trust_policy, "aws", REGION_ACCOUNT), REGION_ACCOUNT, lambda _: True)
 
     async def apply() -> Done:
         created = await page.client.create_account(name=name, trust_policy=trust_policy or None)
         location = url("/accounts/id", created.account)
         if not created.is_new:
-            return Done(location, "The account already exists.", "Nothing was changed, and no access key was created.")
+            return Done(location, "The account already exists.", f"{_creation(created)} Nothing was changed.")
         if created.access_key_id is None or created.secret_access_key is None:
             return Done(location, f"The account is created. Its administrator is {created.role_arn}.")
         secret = {"Account": created.account, "Access key id": created.access_key_id}

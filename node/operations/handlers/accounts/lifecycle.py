@@ -6,8 +6,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.void_restrictions import check_restrictions
-from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.authorisation.first_administrator import check_first_administrator, with_account
 from keycluster.cluster.schema.accounts.lifecycle import (
     ADMINISTRATOR_ROLE,
     CloseAccount,
@@ -17,12 +16,19 @@ from keycluster.cluster.schema.accounts.lifecycle import (
     ResumeAccounts,
     SuspendAccount,
 )
+from keycluster.cluster.schema.accounts.records import account_named, is_suspended
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.identities import IdentityKind
+from keycluster.cluster.schema.iam.issuers import load_issuers
+from keycluster.cluster.schema.iam.services import service_of
 from keycluster.cluster.schema.limits import DELETION_WINDOW_DAYS_DEFAULT
-from keycluster.cluster.types import AccountId
+from keycluster.cluster.schema.operation import Scope
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.clock import precise_time
+from keycluster.cluster.schema.region.quotas import load_account
+from keycluster.cluster.types import SECOND, AccountId
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import ConflictException, ValidationException
+from keycluster.cluster.wire.errors import AccessDeniedException, ConflictException, ValidationException
 from keycluster.node.identity.access_keys import generate_account_id, generate_unique_id
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 from keycluster.node.operations.handlers.accounts.dependents import REPLICA, related_keys
@@ -35,9 +41,9 @@ async def create_account(node: OperatorContext, call: OperatorCall) -> msgspec.S
     entropy, root_key, role = node.context.entropy, None, None
     account = AccountId(request.account or generate_account_id(entropy))
     if request.trust_policy is not None:
-        await node.compute(partial(check_restrictions, request.trust_policy, PolicyKind.TRUST))
+        trust_policy = await _trust_policy(node, request.trust_policy, request.name, account)
         unique_id = generate_unique_id(IdentityKind.ROLE, entropy)
-        role = NewAdministratorRole(request.role_name or ADMINISTRATOR_ROLE, unique_id, request.trust_policy)
+        role = NewAdministratorRole(request.role_name or ADMINISTRATOR_ROLE, unique_id, trust_policy)
     elif request.role_name is not None:
         raise ValidationException("A RoleName needs a TrustPolicy")
     else:
@@ -45,10 +51,33 @@ async def create_account(node: OperatorContext, call: OperatorCall) -> msgspec.S
         root_key = new_access_key(node, account, operator=False)
     body = CreateAccount(request.name, account, request.account is not None, root_key, role)
     response = msgspec.msgpack.decode(await node.propose(call, body), type=admin.CreateAccountResponse)
+    if not response.is_new:
+        return await node.read(partial(_repeated, response))
     if response.access_key_id is None:
         return response
     created = await node.read(lambda view: load_access_key(view, response.access_key_id or ""))
     return replace(response, secret_access_key=secret_of(node, created) if created else None)
+
+
+async def _trust_policy(node: OperatorContext, text: str, name: str, drawn: AccountId) -> str:
+    """A repetition gets the first call's id, so that `apply` recognises its policy, and is not checked again."""
+    known, issuers = await node.read(lambda view: (account_named(view, name), {one.url for one in load_issuers(view)}))
+    text = with_account(text, node.context.region_record.partition, known or drawn)
+    if known is None:
+        await node.compute(partial(check_first_administrator, text, drawn, issuers.__contains__))
+    return text
+
+
+def _repeated(response: admin.CreateAccountResponse, view: StateReader) -> admin.CreateAccountResponse:
+    """Rule A1. A thief of an onboarding key can create a customer's name first, and keep that account's root key."""
+    account = AccountId(response.account)
+    record = load_account(view, account)
+    if is_suspended(view, account):
+        raise ConflictException(
+            f"Account {account} has the name {response.name}, and is suspended. Access key {record.creator} created "
+            f"it at {precise_time(record.created)}. Resume it only if you trust that key"
+        )
+    return replace(response, creator=record.creator, created=record.created / SECOND)
 
 
 async def name_account(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
@@ -57,8 +86,16 @@ async def name_account(node: OperatorContext, call: OperatorCall) -> msgspec.Str
 
 
 async def suspend_account(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    # Rule A3. Otherwise one wrong variable in a sign-up service stops the platform, until officers approve resuming it.
+    if call.caller.scope == Scope.ACCOUNTS and not await node.read(partial(_was_onboarded, call.request.account)):
+        raise AccessDeniedException("The scope accounts suspends only accounts that access keys of this scope created")
     await node.propose(call, SuspendAccount(call.request.account))
     return admin.SuspendAccountResponse(related_keys=await related_keys(node, call.request.account))
+
+
+def _was_onboarded(account: AccountId, view: StateReader) -> bool:
+    creator = load_access_key(view, load_account(view, account).creator)
+    return creator is not None and creator.scope == Scope.ACCOUNTS
 
 
 async def resume_accounts(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
@@ -69,6 +106,12 @@ async def resume_accounts(node: OperatorContext, call: OperatorCall) -> msgspec.
 async def close_account(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
     """The check for replicas is here, because it may read more keys than one command may."""
     account = call.request.account
+    # Rule A5. Other accounts' keys `alias/aws/SERVICE` admit only the service, and nobody may change their policies.
+    if service := await node.read(lambda view: service_of(view, account)):
+        raise ConflictException(
+            f"Account {account} belongs to the service {service}, without which other accounts could never decrypt or "
+            "delete that service's keys. Suspend the account instead"
+        )
     if replicas := [one for one in await related_keys(node, account) if one.via == REPLICA]:
         places = ", ".join(f"{one.count:,} in {one.name}" for one in replicas)
         raise ConflictException(
