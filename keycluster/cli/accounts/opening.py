@@ -17,8 +17,7 @@ if TYPE_CHECKING:
 CREATE: Final = (
     "Opens an account with its first administrator: a root access key, or a role. Repeating the command changes "
     "nothing, and writes no file. It fails if the name belongs to an account that is suspended, or was created with "
-    "other options. An "
-    "access key with the scope accounts needs no approval, unless it gives --id."
+    "other options. An access key with the scope accounts needs no approval, unless it gives --id."
 )
 NAME: Final = "a permanent name of up to 63 lowercase letters, digits, dots, hyphens and underscores"
 

@@ -11,8 +11,6 @@ from typing import Final
 from starlette.responses import Response
 
 from keycluster.client import errors
-from keycluster.cluster.authorisation.first_administrator import check_first_administrator, with_account
-from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.wire.admin import AccountEntry, CreateAccountResponse
 from keycluster.cluster.wire.admin.account_lifecycle import ACCOUNT_NAME
 from keycluster.console.changes import Change, change
@@ -21,6 +19,7 @@ from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page, Section
+from keycluster.console.policy_risks import check_new_administrator
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import PERMANENT, Impact
 from keycluster.reports.impacts import accounts as impacts
@@ -128,8 +127,7 @@ async def _creation_form(page: Page) -> Response:
 async def create(page: Page) -> Change:
     name, trust_policy = _new_name(page), page.form.text("trust_policy")
     if trust_policy:
-        # The region draws the id, and this scope can't list the issuers.
-        check_first_administrator(with_account(trust_policy, "aws", REGION_ACCOUNT), REGION_ACCOUNT, lambda _: True)
+        check_new_administrator(trust_policy)
 
     async def apply() -> Done:
         created = await page.client.create_account(name=name, trust_policy=trust_policy or None)
