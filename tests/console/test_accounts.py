@@ -84,12 +84,14 @@ def test_a_limited_scope_gets_its_own_steps(site, scope):
     assert "closure" not in view.text
     if scope == "read":
         assert browser.post(f"{view.path}/suspend").status == 403
-    else:
-        view = view.follow("Suspend").confirm()
-        assert "State Suspended" in view.text
-        assert "Resume" not in view.text
+        return
     if scope == "accounts":
+        assert view.follow("Suspend").confirm().status == 403
         assert "shown only once" in listed.follow("Create account").submit("Review", name="scoped").confirm().text
+        view = browser.get(f"/accounts/id/{site.operator.client.list_accounts(name='scoped').accounts[0].account}")
+    view = view.follow("Suspend").confirm()
+    assert "State Suspended" in view.text
+    assert "Resume" not in view.text
 
 
 def test_only_operators_see_accounts_and_the_guardrail(site):
