@@ -11,7 +11,7 @@ from typing import Final
 from keycluster.cluster.authorisation.stored_policies import read_new_trust_policy
 from keycluster.cluster.authorisation.void_restrictions import check_restrictions
 from keycluster.cluster.policies import PolicyKind
-from keycluster.cluster.policies.budget import UNLIMITED, Meter
+from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter
 from keycluster.cluster.policies.document import Statement
 from keycluster.cluster.policies.principal_element import issuer
 from keycluster.cluster.policies.trust import CLAIMS_OF_NO_SUBJECT
@@ -75,5 +75,6 @@ def _admits_somebody(statement: Statement, account: str) -> bool:
     named = statement.named
     if named.providers and statement.admits_tokens:
         return True
-    has_action = statement.actions.matches("sts:assumerole", Meter(UNLIMITED)) != statement.are_actions_excluded
+    meter = Meter(DECISION_STEPS_MAX)
+    has_action = statement.actions.matches("sts:assumerole", meter) != statement.are_actions_excluded
     return has_action and bool(named.everybody or named.identities or named.services or named.accounts - {account})
