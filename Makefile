@@ -13,8 +13,8 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' |
 # Tests start hundreds of processes. Where this is set, each of them compiles the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo help wheels package release sim lint api lock clean
-.PHONY: test test-slow test-all test-compiled test-integrations test-nightly test-nightly-tier test-full
+.PHONY: demo help package release sim lint api lock clean
+.PHONY: test test-slow test-all test-integrations test-nightly test-full
 .PHONY: search search-tier test-planted
 
 demo: $(INSTALLED) ## run the demonstration on a local region
@@ -25,7 +25,6 @@ help: ## list these targets
 
 # "Tiers" in tests/README.md says which tests each target runs, and how long it may take. TEST_OPTIONS go to pytest.
 PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder $(TEST_OPTIONS)
-COMPILED_PYTEST = $(BIN)/python -m tests.compiled.run $(TEST_OPTIONS)
 PLANTED = $(BIN)/python -m keycluster.simulations.planted --jobs 2
 
 # Slow tests wait for more than half of their time, so five files at a time keep two cores busy. Nightly and full-size
@@ -41,26 +40,15 @@ test-slow: $(INSTALLED) ## run the slow tests
 test-all: $(INSTALLED) ## run the quick and the slow tests
 	$(PYTEST) --numprocesses $(WORKERS) --tier quick --tier slow
 
-# Builds the compiled wheel, and runs with it the tests of the compiled modules and a few with real processes.
-COMPILED_TESTS := tests/compiled tests/cluster/wire tests/client tests/reports \
-	$(addprefix tests/node/,api object_stores operations system) \
-	$(patsubst %,tests/region/test_%.py,aws_tools current every_member fuzz request_servers)
-
-test-compiled: $(INSTALLED) ## test the compiled wheel
-	$(COMPILED_PYTEST) $(COMPILED_TESTS)
-
 # Runs third-party programs against real regions, as the docs describe. See "Integrations" in tests/README.md.
 test-integrations: $(INSTALLED) programs ## test third-party programs against real regions
 	$(PYTEST) --numprocesses 2 tests/integrations
 
-# This and `search` run all their parts even if one fails, so that one fault doesn't hide another until the next night.
-test-nightly: ## run the nightly tests and test-compiled
-	$(MAKE) --jobs 1 --keep-going TEST_OPTIONS="--no-skips $(TEST_OPTIONS)" test-nightly-tier test-compiled
+test-nightly: test-programs iam-simulate minio ## run the nightly tests
+	$(PYTEST) --no-skips --numprocesses 3 --tier nightly
 
-test-nightly-tier: test-programs iam-simulate minio
-	$(PYTEST) --numprocesses 3 --tier nightly
-
-# Unlike the tests, this tries something new each time, so it can fail at a commit that has passed.
+# Unlike the tests, this tries something new each time, so it can fail at a commit that has passed. It runs all its parts
+# even if one fails, so that one fault doesn't hide another until the next night.
 search: ## run the property tests with new examples, sim and test-planted
 	$(MAKE) --jobs 1 --keep-going TEST_OPTIONS="--no-skips --fresh-seeds $(TEST_OPTIONS)" search-tier sim test-planted
 
@@ -74,42 +62,34 @@ PLANTED_SHARD ?= $(shell echo $$(( $$(date +%s) / 86400 % $(PLANTED_DAYS) + 1 ))
 test-planted: $(INSTALLED) ## search for today's share of the planted bugs
 	$(PLANTED) --shard $(PLANTED_SHARD)
 
-# Runs all tests at the sizes that the docs promise, some also compiled, and searches for every planted bug.
+# Runs all tests at the sizes that the docs promise, and searches for every planted bug.
 # SHARD=3/12 runs the third of twelve shares. A share that passes adds a line to test-full.log.
 SHARD ?= 1/1
 FULL_OPTIONS = --no-skips --shard $(SHARD)
 
 test-full: test-programs iam-simulate minio ## run the tests at full size, before a release
 	KEYCLUSTER_TESTS=full $(PYTEST) --numprocesses 2 $(FULL_OPTIONS)
-	$(COMPILED_PYTEST) $(FULL_OPTIONS) --tier quick --tier slow tests/node tests/client tests/reports tests/region
-	KEYCLUSTER_TESTS=full $(COMPILED_PYTEST) $(FULL_OPTIONS) tests/compiled tests/cluster/wire tests/node/api
 	$(PLANTED) --shard $(SHARD)
 	@echo "$(shell git describe --always --dirty) shard $(SHARD) passed $(TEST_OPTIONS)" | tee --append test-full.log
 
-# Collects in wheels/ all that an installation needs. Keycluster is there twice: compiled for this Python on this kind
-# of machine, and pure. pip takes the first where it fits.
-WHEEL = PYTHONWARNINGS=ignore $(BIN)/python -m pip wheel --quiet --disable-pip-version-check --wheel-dir wheels
-
-wheels: $(INSTALLED) ## build all wheels of an installation in wheels/
-	@# Setuptools would reuse the machine code of an earlier build.
-	rm -rf build
-	$(WHEEL) --require-hashes --requirement runtime.lock
-	$(WHEEL) --no-deps --no-build-isolation .
-	KEYCLUSTER_COMPILE=1 $(WHEEL) --no-deps --no-build-isolation .
-
-# Builds dist/keycluster_VERSION_ARCHITECTURE.deb for the venv's Python at its present path, with the compiled wheel
-# and the extras of a server. Raise REVISION to build a package that upgrades one of the same version.
+# Builds the tarball and the Debian package in dist/, with their own Python. It needs neither a compiler nor the venv.
+# Raise REVISION to build a package that upgrades one of the same version.
 REVISION ?= 1
+FORMATS ?= tarball deb
+PACKAGER := build/packager
 
-package: $(INSTALLED) ## build the Debian package in dist/
-	@# pip would prefer a newer wheel that an earlier build has left there.
-	rm -rf wheels
-	$(MAKE) wheels
-	$(WHEEL) --require-hashes --requirement deploy/extras.lock
-	$(BIN)/python -m tools.package --revision $(REVISION)
+package: $(PACKAGER)/.installed ## build the tarball and the Debian package in dist/
+	$(PACKAGER)/bin/python -m tools.package --revision $(REVISION) --formats $(FORMATS) \
+		$(if $(ARCHITECTURES),--architectures $(ARCHITECTURES))
 
-# Builds in dist/release/ the wheels, the source distribution, the Debian package with its SBOM, the chart and their
-# checksums. Needs helm. docs/operate/release.md says how to reproduce and verify them.
+$(PACKAGER)/.installed: deploy/release.lock
+	@$(CHECK_PYTHON)
+	$(PYTHON) -m venv --clear $(PACKAGER)
+	$(PACKAGER)/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes --requirement $<
+	@touch $@
+
+# Builds in dist/release/ both architectures' packages, tarballs and SBOMs, the wheel, the source distribution, the chart
+# and their checksums. Needs helm. docs/operate/release.md says how to reproduce and verify them.
 release: ## build a release's files in dist/release/
 	@$(CHECK_PYTHON)
 	@$(PYTHON) -I tools/release.py --revision $(REVISION)
@@ -167,7 +147,7 @@ lock: $(INSTALLED) ## upgrade the pinned dependencies
 		--no-emit-index-url --no-emit-find-links --constraint requirements.lock --output-file deploy/release.lock deploy/release.in
 
 clean: ## remove the venv, installed programs and build products
-	rm -rf $(VENV) .programs build dist wheels *.egg-info .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) .programs build dist *.egg-info .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 
 # Optional, because the image and the packages are built from copies without tests/.
 -include tests/programs.mk

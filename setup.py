@@ -1,51 +1,15 @@
-"""Records the commit in wheels and source distributions, and optionally compiles the request path.
+"""Records the commit in wheels and source distributions. All else that a build needs to know is in pyproject.toml."""
 
-With KEYCLUSTER_COMPILE=1 the wheel has the request path as machine code too (decisions/compiled-wheel.md).
-`make wheels` does that, with the versions of mypyc and of the libraries that were tested. All else that a build needs
-to know is in pyproject.toml.
-"""
-
-import os
 import runpy
 import shutil
 from pathlib import Path
 from typing import Final
 
-from setuptools import Extension, setup
+from setuptools import setup
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
 PACKAGE: Final = Path(__file__).absolute().parent / "keycluster"
-REQUEST_PATH: Final = (
-    "cluster/wire/strict.py",
-    "node/api/aws.py",
-    "node/api/aws_services.py",
-    "node/api/buffers.py",
-    "node/api/connections.py",
-    "node/api/connection_handler.py",
-    "node/api/dispatch.py",
-    "node/api/fair_scheduler.py",
-    "node/api/http.py",
-    "node/api/native.py",
-    "node/api/sigv4.py",
-    "node/operations/handlers/keys/encryption.py",
-    "node/operations/framework/invocation.py",
-    "node/operations/framework/node_context.py",
-    "node/operations/handlers/keys/use_checks.py",
-    "node/system/ready_sockets.py",
-    "node/system/streams.py",
-    "node/system/suspension.py",
-)
-"""`tests/compiled/test_sources.py` keeps out of these what mypyc would get wrong."""
-
-
-def compiled() -> list[Extension]:
-    from mypyc.build import mypycify  # noqa: PLC0415  # A pure wheel is built without it.
-
-    sources = [f"keycluster/{module}" for module in REQUEST_PATH]
-    return mypycify(
-        ["--follow-imports=silent", *sources], opt_level="2", debug_level="0", group_name="keycluster.request_path"
-    )
 
 
 def check_links() -> None:
@@ -61,7 +25,7 @@ def check_links() -> None:
 
 def stamp(tree: str) -> None:
     """Records the commit of the sources in the copy of the package below `tree`."""
-    module = runpy.run_path(str(PACKAGE / "node/system/commit.py"))
+    module = runpy.run_path(str(PACKAGE / "node/common/system/commit.py"))
     file = Path(tree, "keycluster", module["STAMP_NAME"])
     file.unlink(missing_ok=True)  # It may be a hard link to the checkout's file.
     file.write_text(f"{module['commit_of'](PACKAGE) or 'unknown'}\n")
@@ -85,7 +49,4 @@ class StampedSources(sdist):  # type: ignore[misc]  # Setuptools has no py.typed
 
 if __name__ == "__main__":
     check_links()
-    setup(
-        ext_modules=compiled() if os.environ.get("KEYCLUSTER_COMPILE") == "1" else [],
-        cmdclass={"build_py": StampedBuild, "sdist": StampedSources},
-    )
+    setup(cmdclass={"build_py": StampedBuild, "sdist": StampedSources})

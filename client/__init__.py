@@ -24,6 +24,8 @@ transport.py        TLS 1.3 over anyio's sockets
 runtime.py          direct access to trio and asyncio, and background tasks
 endpoints.py        a region's addresses and credentials, and the endpoints file
 credentials.py      access keys and credential providers
+native_calls.py     the providers' calls outside STS
+sign_on/            OpenID Connect, and the login that `keycluster login` stores
 errors.py           all exceptions
 system.py           system calls that differ between Linux, macOS and Windows
 """

@@ -15,10 +15,11 @@ import sys
 import weakref
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, override
 
 from keycluster.client import system
 from keycluster.client.bulk import Arguments, ItemReader, Workers
+from keycluster.client.dry_run import CURRENT as CURRENT_DRY_RUN
 from keycluster.client.envelope.files import RUN_BLOCKING, AsyncSink, AsyncSource, Sink, Source
 from keycluster.client.envelope.results import Progress
 from keycluster.client.errors import ClientClosed, DeadlineExceeded, WrongEventLoop
@@ -254,6 +255,7 @@ class BlockingRunner:
         for thread in _stop_all(self._threads):
             thread.join()
 
+    @override
     def __reduce__(self) -> NoReturn:
         raise TypeError("a SyncKeyClient can't be pickled: create one in each process that isn't forked")
 
@@ -283,4 +285,6 @@ class BlockingMethods[T]:
         return blocking_pages(partial(method, *args, **kwargs))
 
     def _run[R](self, function: Callable[[T], Awaitable[R]], timeout: float | None) -> R:
+        if CURRENT_DRY_RUN.get() is not None:  # The call would run in another thread, and so be real.
+            raise RuntimeError("a dry run needs a KeyClient")
         return self._runner.request(lambda client: function(self._select(client)), timeout)

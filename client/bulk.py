@@ -8,8 +8,9 @@ timeout, retries and audit record. The connection batches them.
 from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import batched
 from numbers import Number
-from typing import Any, Final
+from typing import Any, Final, override
 
 import anyio.lowlevel
 
@@ -135,8 +136,7 @@ class Workers[R]:
     async def exchange(self, items: list[Arguments]) -> list[R | Exception]:
         """Starts more calls, and returns the results of the oldest chunk. Raises `ClientClosed`."""
         self._region.check_event_loop()
-        for start in range(0, len(items), self._chunk_size):
-            part = items[start : start + self._chunk_size]
+        for part in batched(items, self._chunk_size):
             self._chunks.append(chunk := _Chunk(len(part), current_runtime().new_event()))
             self._waiting.extend((chunk, index, arguments) for index, arguments in enumerate(part))
         for _ in range(min(len(self._waiting), self._concurrency - self._running)):
@@ -185,6 +185,7 @@ class AsyncResults[R](AsyncIterator[R | Exception]):
         self._items = aiter(items) if isinstance(items, AsyncIterable) else iter(items)
         self._results = deque[R | Exception]()
 
+    @override
     async def __anext__(self) -> R | Exception:
         if not self._results:
             if isinstance(self._items, AsyncIterator):

@@ -1,9 +1,8 @@
 """Base classes and helpers for the generated methods in operations.py, iam.py and sts.py."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import dataclass
-from functools import partial
-from typing import Any
+from functools import cached_property, partial
+from typing import Any, override
 
 import msgspec
 
@@ -11,26 +10,30 @@ from keycluster.client.pagination import AsyncPages
 from keycluster.cluster.wire.operations import Shape
 
 
-@dataclass(frozen=True, slots=True)
-class Operation[R]:
-    """An operation's name, its response decoder, and whether it is a write."""
+class Operation[R](msgspec.Struct, frozen=True, dict=True):
+    """An operation's name, its response type, and whether it is a write."""
 
     name: str
-    decoder: msgspec.msgpack.Decoder[R]
+    response: Callable[[], type[R]]
+    """Returns the type. A program then imports only the types of the operations that it calls."""
     is_change: bool
     """Whether this is a write. Writes carry a request id, which makes retries idempotent."""
     id_field: str = ""
     """The request field, if any, in which a node accepts a key's id or ARN, but no alias."""
 
+    @cached_property
+    def decoder(self) -> msgspec.msgpack.Decoder[R]:
+        return msgspec.msgpack.Decoder(self.response())
 
-def reading[R](name: str, response: type[R], id_field: str = "") -> Operation[R]:
+
+def reading[R](name: str, response: Callable[[], type[R]], id_field: str = "") -> Operation[R]:
     """Declares an operation that doesn't modify the region's state."""
-    return Operation(name, msgspec.msgpack.Decoder(response), is_change=False, id_field=id_field)
+    return Operation(name, response, is_change=False, id_field=id_field)
 
 
-def changing[R](name: str, response: type[R], id_field: str = "") -> Operation[R]:
+def changing[R](name: str, response: Callable[[], type[R]], id_field: str = "") -> Operation[R]:
     """Declares a write operation."""
-    return Operation(name, msgspec.msgpack.Decoder(response), is_change=True, id_field=id_field)
+    return Operation(name, response, is_change=True, id_field=id_field)
 
 
 class Calls:
@@ -60,6 +63,7 @@ class ServiceCalls(Calls):
     def __init__(self, client: Calls) -> None:
         self._client = client
 
+    @override
     def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         return self._client._call(operation, request, timeout)
 

@@ -18,11 +18,11 @@ import math
 from collections import deque
 
 import anyio
-from msgspec import Raw
+from msgspec import Raw, Struct
 
 from keycluster.client.environment import Stream
 from keycluster.client.errors import DeadlineExceeded
-from keycluster.client.runtime import Event, Runtime
+from keycluster.client.runtime import Runtime, Waiter
 from keycluster.client.transport import StreamBroken
 from keycluster.cluster.marks import Mark
 from keycluster.cluster.wire.frames import (
@@ -65,19 +65,16 @@ class NotSentInTime(DeadlineExceeded):
     """A call was still queued when too little of its time was left."""
 
 
-class _PendingCall:
-    __slots__ = ("body", "deadline", "done", "ended", "failure", "number", "operation", "reply", "request_id")
-
-    def __init__(self, operation: str, body: Raw, request_id: bytes | None, deadline: float, done: Event) -> None:
-        self.operation = operation
-        self.body = body
-        self.request_id = request_id
-        self.deadline = deadline
-        self.done = done
-        self.number = 0  # 0 while the call waits in the queue.
-        self.ended = False
-        self.reply: Reply[Raw] | None = None
-        self.failure: Exception | None = None
+class _PendingCall(Struct, eq=False):
+    operation: str
+    body: Raw
+    request_id: bytes | None
+    deadline: float
+    done: Waiter
+    number: int = 0  # 0 while the call waits in the queue.
+    ended: bool = False
+    reply: Reply[Raw] | None = None
+    failure: Exception | None = None
 
     def fail(self, failure: Exception) -> None:
         self.failure = failure
@@ -101,14 +98,14 @@ class Connection:
         self._in_flight_max = max(1, min(in_flight_max, welcome.requests_in_flight_max))
         self._stream = stream
         self._now = runtime.now
-        self._new_event = runtime.new_event
+        self._new_waiter = runtime.new_waiter
         self._queue: deque[_PendingCall] = deque()
         self._in_flight: dict[int, _PendingCall | None] = {}  # None: abandoned, but its response is still due.
         self._last_number = 0
         self._timed: tuple[int, float] | None = None  # The number and send time of one request in flight.
         self._round_trip = 0.0  # The seconds that the last timed request took.
         self._missed_at = -math.inf  # When a call last timed out in flight, while others were queued.
-        self._wake = runtime.new_event()
+        self._wake = runtime.new_waiter()
         self._writer_waits = False  # Whether `_write` waits for `_wake`.
         self._watch_at = math.inf
         self._watch_scope = anyio.CancelScope()
@@ -136,7 +133,7 @@ class Connection:
         """
         if not self.is_open:
             raise ConnectionLost(self._lost, was_sent=False)
-        call = _PendingCall(operation, body, request_id, deadline, self._new_event())
+        call = _PendingCall(operation, body, request_id, deadline, self._new_waiter())
         if not (self._in_flight or self._queue):  # Any overload is over, and its round trip is outdated.
             self._missed_at = -math.inf
         self._queue.append(call)
@@ -192,17 +189,22 @@ class Connection:
     async def _write(self) -> None:
         try:
             while True:
-                requests = self._next_batch()
-                if requests:
-                    self._stream.write_nowait(encode_requests(requests))
+                self._buffer_frame()
                 if self._stream.has_output:
                     await self._stream.flush()
                 else:
-                    self._wake = self._new_event()
+                    self._wake = self._new_waiter()
                     self._writer_waits = True
                     await self._wake.wait()
         except StreamBroken as error:
             self._lose(str(error))
+
+    def _buffer_frame(self) -> bool:
+        """Passes a frame of queued calls to the stream. Returns False if none may be sent. Raises `StreamBroken`."""
+        # Once the node has said that it is closing, a write that was sent would only have an unknown outcome.
+        if requests := self._next_batch() if self.is_open else []:
+            self._stream.write_nowait(encode_requests(requests))
+        return bool(requests)
 
     def _next_batch(self) -> list[Request[Raw]]:
         """Takes the next frame's requests from the queue, within the limits on count, bytes and requests in flight."""
@@ -258,12 +260,16 @@ class Connection:
                 self._heard_at = self._now()
                 self._ping_sent_at = None
                 self._suspected_at = math.inf
+                # Before the callers are woken, so that the node works on queued calls while they take their results.
+                if self._writer_waits and (self._queue or self._stream.has_output):
+                    self._wake_writer()
                 for body in splitter.feed(content):
                     self._take_replies(decode_replies(body))
                 if self._timed is not None and self._timed[0] not in self._in_flight:
                     self._round_trip, self._timed = self._heard_at - self._timed[1], None
-                if self._writer_waits and (self._queue or self._stream.has_output):
-                    self._wake_writer()
+                # The writer would send one frame, and the next only after all the woken callers have run.
+                while self._queue and self._buffer_frame():
+                    pass
             self.ended_while_idle = not (self._queue or self._in_flight or splitter.pending)
             self._lose("the node closed the connection")
         except (StreamBroken, FrameMalformed) as error:

@@ -10,32 +10,39 @@ import os
 import re
 import socket
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self, override
+
+from msgspec import Struct
+lazy import anyio
 
 from keycluster.client.errors import CredentialsUnavailable, KmsError, NodesUnreachable
-from keycluster.client.redaction import SecretText, hides_locals
+from keycluster.client.redaction import SecretBytes, SecretText, hides_locals
 from keycluster.cluster.backoff import Backoff
 from keycluster.host.dialling.threads import start_helper
 from keycluster.host.files import FileTooLong, read_file
 from keycluster.host.text import read_text
-
-if TYPE_CHECKING:
-    from keycluster.client.sts import StsOperations
-    from keycluster.cluster.wire import sts as wire
-
+lazy from keycluster.client.certificate_files import FilesIncomplete, prove
+lazy from keycluster.client.native_calls import NativeCalls
+lazy from keycluster.client.rolesanywhere import RolesAnywhereOperations
+lazy from keycluster.client.sts import StsOperations
+lazy from keycluster.cluster.wire import sts as wire
+lazy from keycluster.cluster.wire.rolesanywhere import CertificateProof, CreateSessionRequest, CreateSessionResponse
 
 SESSION_SECONDS: Final = 3_600
 RENEWED_SHARE: Final = 2 / 3
 """The share of a session's duration after which it is renewed. The shortest session then has five minutes left, which
 covers a write's retries."""
 TOKEN_FILE_BYTES_MAX: Final = 65_536
+REREAD_PAUSES_S: Final = (0.1, 0.2, 0.4, 0.8)
+"""The pauses between reads of a certificate's files, while a renewal may have replaced only some of them."""
 BOTOCORE_SECONDS_MIN: Final = 30.0
 BOTOCORE_SECONDS_MAX: Final = 3_840.0
 BOTOCORE_STATIC_SECONDS: Final = 300.0
@@ -43,8 +50,9 @@ POLL_SECONDS_MIN: Final = 0.001
 POLL_SECONDS_MAX: Final = 0.05
 THREADS_MAX: Final = 1_024
 """The limit on a process's blocked reads. A source that hangs, such as a dead mount, adds one at each renewal."""
+SESSION_NAME_CLAIM: Final = "https://aws.amazon.com/role_session_name"
+TOKEN_PATTERN: Final = r"[\w=-]{1,20000}(\.[\w=-]{0,20000}){2}"  # noqa: S105
 _THREAD_NAME: Final = "keycluster credentials"
-_SESSION_NAME_CLAIM: Final = "https://aws.amazon.com/role_session_name"
 
 
 @dataclass(frozen=True)
@@ -75,6 +83,7 @@ class Credentials:
     def _following(self) -> Following | None:
         return vars(self).get("_following")
 
+    @override
     def __repr__(self) -> str:
         return f"Credentials({self.access_key_id or self.provider})"
 
@@ -89,6 +98,23 @@ class FetchedCredentials:
 
 
 StsClients = Callable[[Credentials | None], "StsOperations"]
+
+
+class FetchContext(Struct):
+    """The `StsClients` that a client passes to `fetch`. It has more for a provider that keeps sessions on disk."""
+
+    sts: StsClients
+    identity: Callable[[], str]
+    """See `Region.identity`."""
+    rejected_key: str = ""
+    """The id of the last access key that the region has rejected."""
+    cached_key: str = ""
+    """Set by the provider. If the region rejects this access key, the client fetches again at once."""
+    unix_seconds: Callable[[], float] = time.time
+    """See `ClientEnvironment`."""
+
+    def __call__(self, caller: Credentials | None) -> StsOperations:
+        return self.sts(caller)
 
 
 class CredentialProvider(ABC):
@@ -114,8 +140,7 @@ class CredentialProvider(ABC):
 Source = Credentials | CredentialProvider
 
 
-@dataclass(slots=True)
-class Following:
+class Following(Struct):
     """The newest knowledge of a provider's endpoints file. Forked and later clients of the same `Endpoints` start from
     it, so that they don't return to credentials that the file has replaced."""
 
@@ -160,16 +185,20 @@ class AssumeRole(CredentialProvider):
     policy: str | None = None
     """A session policy, which limits the role's permissions."""
 
+    @override
     def __repr__(self) -> str:
         return f"AssumeRole({self.role_arn!r})"
 
+    @override
     async def _reload(self) -> Source:
         return self if self.source is None else replace(self, source=await reloaded(self.source))
 
+    @override
     def _as_first_read(self) -> Source | None:
         source = None if self.source is None else as_first_read(self.source)
         return None if source is None else replace(self, source=source)
 
+    @override
     async def fetch(self, sts: StsClients) -> FetchedCredentials:
         if self.source is None:
             raise CredentialsUnavailable(f"{self!r} needs a `source`: the credentials with which to assume the role")
@@ -203,11 +232,13 @@ class WebIdentity(CredentialProvider):
     def __post_init__(self) -> None:
         vars(self)["token_file"] = Path(self.token_file).absolute()  # The program may change its directory.
 
+    @override
     def __repr__(self) -> str:
         return f"WebIdentity({self.role_arn!r})"
 
+    @override
     async def fetch(self, sts: StsClients) -> FetchedCredentials:
-        token = await in_thread(self._read_token)
+        token = await in_thread(partial(_read_token, self.token_file))
         try:
             response = await sts(None).assume_role_with_web_identity(
                 role_arn=self.role_arn,
@@ -220,18 +251,120 @@ class WebIdentity(CredentialProvider):
             raise _refused(error, f"{self.role_arn} with the token in {self.token_file}") from error
         return _session(response.credentials, self.duration_seconds)
 
-    @hides_locals
-    def _read_token(self) -> str:
+
+@dataclass(frozen=True)
+class CertificateLogin(CredentialProvider):
+    """Assumes a role with an X.509 certificate, through IAM Roles Anywhere. Needs no access key.
+
+    The files are PEM or DER, and are read again for each session. `certificate_file` may also have the chain.
+    """
+
+    role_arn: str
+    certificate_file: str | os.PathLike[str]
+    _: KW_ONLY
+    trust_anchor_arn: str
+    profile_arn: str
+    private_key_file: str | os.PathLike[str] | None = None
+    """An unencrypted RSA or ECDSA key. The default is `certificate_file`."""
+    intermediates_file: str | os.PathLike[str] | None = None
+    session_name: str | None = None
+    """Only if the profile accepts one. The default is the certificate's serial number."""
+    duration_seconds: int = SESSION_SECONDS
+    """The profile may shorten it."""
+
+    def __post_init__(self) -> None:
+        for name in ("certificate_file", "private_key_file", "intermediates_file"):
+            if file := getattr(self, name):
+                vars(self)[name] = Path(file).absolute()  # The program may change its directory.
+
+    @override
+    def __repr__(self) -> str:
+        return f"CertificateLogin({self.role_arn!r})"
+
+    @override
+    async def fetch(self, sts: StsClients) -> FetchedCredentials:
+        response = await self.create_session(sts)
+        return _session(response.credentials, response.seconds)
+
+    async def create_session(self, sts: StsClients) -> CreateSessionResponse:
+        """Like `fetch`, but returns the whole response, which has the session token for AWS's SDKs."""
+        request = CreateSessionRequest(
+            trust_anchor_arn=self.trust_anchor_arn,
+            profile_arn=self.profile_arn,
+            role_arn=self.role_arn,
+            duration_seconds=self.duration_seconds,
+            role_session_name=self.session_name,
+        )
+        proof = await self._proof(request, sts.unix_seconds if isinstance(sts, FetchContext) else time.time)
         try:
-            token = read_text(read_file(self.token_file, TOKEN_FILE_BYTES_MAX)).strip()
-        except ValueError, FileTooLong:
-            token = ""
-        except OSError as error:
-            raise CredentialsUnavailable(f"the token file {self.token_file} can't be read: {error.strerror}") from None
-        # Checked here, so that a private key that is named by mistake doesn't leave the machine.
-        if not re.fullmatch(r"[\w=-]{1,20000}(\.[\w=-]{0,20000}){2}", token):
-            raise CredentialsUnavailable(f"{self.token_file} holds no JSON Web Token of up to 20,000 characters")
-        return SecretText(token)
+            return await RolesAnywhereOperations(sts(None)).create_session(
+                trust_anchor_arn=request.trust_anchor_arn,
+                profile_arn=request.profile_arn,
+                role_arn=request.role_arn,
+                duration_seconds=request.duration_seconds,
+                role_session_name=request.role_session_name,
+                certificate_proof=proof,
+            )
+        except KmsError as error:
+            raise _refused(error, f"{self.role_arn} with the certificate in {self.certificate_file}") from error
+
+    async def _proof(self, request: CreateSessionRequest, unix_seconds: Callable[[], float]) -> CertificateProof:
+        def sign() -> CertificateProof:  # Importing `cryptography` blocks too.
+            return prove(
+                request,
+                int(unix_seconds()),
+                certificate_file=Path(self.certificate_file),
+                key_file=Path(self.private_key_file or self.certificate_file),
+                intermediates_file=Path(self.intermediates_file) if self.intermediates_file else None,
+            )
+
+        for pause in REREAD_PAUSES_S:
+            try:
+                return await in_thread(sign)
+            except FilesIncomplete:
+                await anyio.sleep(pause)
+        return await in_thread(sign)
+
+
+@dataclass(frozen=True)
+class OperatorToken(CredentialProvider):
+    """Starts operator's sessions with the identity token in a file, which is read again for each session."""
+
+    scope: str
+    token_file: Path
+    login_secret: SecretBytes = field(compare=False)
+    """The same for all sessions, so that officers' approvals outlast a renewal."""
+
+    @override
+    def __repr__(self) -> str:
+        return f"OperatorToken({self.scope!r})"
+
+    @override
+    async def fetch(self, sts: StsClients) -> FetchedCredentials:
+        token = await in_thread(partial(_read_token, self.token_file))
+        try:
+            started = await NativeCalls(sts(None)).start_operator_session(
+                web_identity_token=token, scope=self.scope, login_secret=self.login_secret
+            )
+        except KmsError as error:
+            wanted = f"the scope {self.scope} with the token in {self.token_file}"
+            raise CredentialsUnavailable(f"can't get {wanted}: {error.code}: {error.message}") from error
+        key = Credentials(started.access_key_id, started.secret_access_key)
+        return FetchedCredentials(key, started.seconds * RENEWED_SHARE)
+
+
+@hides_locals
+def _read_token(file: str | os.PathLike[str]) -> str:
+    try:
+        token = read_text(read_file(file, TOKEN_FILE_BYTES_MAX)).strip()
+    except ValueError, FileTooLong:
+        token = ""
+    except OSError as error:
+        raise CredentialsUnavailable(f"the token file {file} can't be read: {error.strerror}") from None
+    # Checked here, so that a private key that is named by mistake doesn't leave the machine.
+    if not re.fullmatch(TOKEN_PATTERN, token):
+        raise CredentialsUnavailable(f"{file} holds no JSON Web Token of up to 20,000 characters")
+    return SecretText(token)
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,6 +373,7 @@ class BotocoreChain(CredentialProvider):
 
     profile: str | None = None
 
+    @override
     async def fetch(self, sts: StsClients) -> FetchedCredentials:  # botocore has its own STS client.
         return await in_thread(self._resolve)
 
@@ -277,8 +411,6 @@ async def in_thread[T](work: Callable[[], T]) -> T:
     On asyncio, anyio's threads would keep the process from exiting while the work hangs. Polling works on every event
     loop, and leaves the thread no reference to one that may have closed.
     """
-    import anyio  # noqa: PLC0415  # Commands that only read an endpoints file shouldn't wait for it.
-
     result, backoff = Future[T](), Backoff(first_s=POLL_SECONDS_MIN, longest_s=POLL_SECONDS_MAX)
 
     def run() -> None:
@@ -305,14 +437,17 @@ def _refused(error: KmsError, role: str) -> CredentialsUnavailable:
 
 
 def _host_name() -> str:
-    """Returns the host name as a valid session name."""
-    return re.sub(r"[^\w+=,.@-]", "-", socket.gethostname(), flags=re.ASCII)[:64].ljust(2, "-")
+    return valid_session_name(socket.gethostname())
+
+
+def valid_session_name(name: str) -> str:
+    return re.sub(r"[^\w+=,.@-]", "-", name, flags=re.ASCII)[:64].ljust(2, "-")
 
 
 def _names_session(token: str) -> bool:
     """Whether an unverified token has the claim that names its session."""
     try:
-        claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))
+        claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1]))
     except ValueError, RecursionError:
         return False
-    return isinstance(claims, dict) and bool(claims.get(_SESSION_NAME_CLAIM))
+    return isinstance(claims, dict) and bool(claims.get(SESSION_NAME_CLAIM))

@@ -6,16 +6,17 @@ use the event loop's clock, which isn't part of this interface.
 
 import os
 import random
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from keycluster.client import system
-from keycluster.client.transport import SecureStream, client_context
+from keycluster.client.transport import TlsConnector
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # A dataclass evaluates its fields' annotations, which would trigger a lazy import.
     from cryptography.hazmat.primitives.asymmetric import ec
 
 
@@ -70,10 +71,8 @@ class ClientEnvironment:
     """Generates a P-384 key for signing one message."""
     machine_seconds: Callable[[], float]
     """Reads a clock that counts while the machine is suspended, which the event loop's clock may not."""
-
-
-def _connect_by(ca_file: str) -> Connect:
-    return partial(SecureStream.connect, context=client_context(ca_file))
+    unix_seconds: Callable[[], float] = time.time
+    """Reads the machine's date and time. Only a login with a certificate depends on it."""
 
 
 def _new_signing_key() -> ec.EllipticCurvePrivateKey:
@@ -83,7 +82,7 @@ def _new_signing_key() -> ec.EllipticCurvePrivateKey:
 
 
 REAL = ClientEnvironment(
-    connect_by=_connect_by,
+    connect_by=TlsConnector,
     random_bytes=os.urandom,
     new_request_id=partial(os.urandom, REQUEST_ID_BYTES),
     new_jitter=random.Random,

@@ -14,7 +14,6 @@
 """
 
 import logging
-import re
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -30,6 +29,7 @@ from keycluster.client.region import PAUSE_SECONDS_MAX, Region
 from keycluster.client.related_keys import in_region, is_alias, multi_region_id, multi_region_id_in, region_of
 from keycluster.client.renewal import REJECTIONS
 from keycluster.cluster.wire.errors import MAY_BE_LOST
+from keycluster.cluster.wire.key_ids import MULTI_REGION_PATTERN
 from keycluster.cluster.wire.nodes import ListNodesRequest, ListNodesResponse
 from keycluster.cluster.wire.operations import Shape
 from keycluster.cluster.wire.sts import GetCallerIdentityRequest, GetCallerIdentityResponse
@@ -68,10 +68,10 @@ KEY_FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
 }
 """The operations that fail over. Each request field that names a key maps to the response field with its ARN."""
 
-_HEALTH_CHECK: Final = reading("sts:GetCallerIdentity", GetCallerIdentityResponse)  # Needs a lease, but no permission.
-_LIST_NODES: Final = reading("ListNodes", ListNodesResponse)
+_HEALTH_CHECK: Final = reading("sts:GetCallerIdentity", lambda: GetCallerIdentityResponse)
+"""Needs a lease, but no permission."""
+_LIST_NODES: Final = reading("ListNodes", lambda: ListNodesResponse)
 _CONTEXT_FIELDS: Final = ("encryption_context", "source_encryption_context", "destination_encryption_context")
-_KEY_ID: Final = re.compile(r"mrk-[0-9a-f]{32}")
 _LOGIN: Final = "login"
 
 log = logging.getLogger(__name__)
@@ -255,7 +255,7 @@ class Failover:
             return [self._permission(call)]
         if isinstance(error, errors.DisabledException | errors.KMSInvalidStateException):
             # Only the message says which key an alias names, and which of ReEncrypt's keys is meant.
-            key_ids = _KEY_ID.findall(error.message)[:1]
+            key_ids = MULTI_REGION_PATTERN.findall(error.message)[:1]
             if any(self._aliases.get(key, key) in key_ids for key in call.keys.values()):
                 return key_ids
             return [*key_ids, *filter(is_alias, call.keys.values())]

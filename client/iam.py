@@ -9,124 +9,138 @@ from collections.abc import Sequence
 from keycluster.client.calls import ServiceCalls, changing, listed, members, reading
 from keycluster.cluster.wire import iam as wire
 
-_CREATE_USER = changing("iam:CreateUser", wire.CreateUserResponse)
-_GET_USER = reading("iam:GetUser", wire.GetUserResponse)
-_LIST_USERS = reading("iam:ListUsers", wire.ListUsersResponse)
-_DELETE_USER = changing("iam:DeleteUser", wire.DeleteUserResponse)
-_UPDATE_USER = changing("iam:UpdateUser", wire.UpdateUserResponse)
-_CREATE_ACCESS_KEY = changing("iam:CreateAccessKey", wire.CreateAccessKeyResponse)
-_LIST_ACCESS_KEYS = reading("iam:ListAccessKeys", wire.ListAccessKeysResponse)
-_UPDATE_ACCESS_KEY = changing("iam:UpdateAccessKey", wire.UpdateAccessKeyResponse)
-_DELETE_ACCESS_KEY = changing("iam:DeleteAccessKey", wire.DeleteAccessKeyResponse)
-_GET_ACCESS_KEY_LAST_USED = reading("iam:GetAccessKeyLastUsed", wire.GetAccessKeyLastUsedResponse)
-_CREATE_ROLE = changing("iam:CreateRole", wire.CreateRoleResponse)
-_GET_ROLE = reading("iam:GetRole", wire.GetRoleResponse)
-_LIST_ROLES = reading("iam:ListRoles", wire.ListRolesResponse)
-_DELETE_ROLE = changing("iam:DeleteRole", wire.DeleteRoleResponse)
-_UPDATE_ROLE = changing("iam:UpdateRole", wire.UpdateRoleResponse)
-_UPDATE_ROLE_DESCRIPTION = changing("iam:UpdateRoleDescription", wire.UpdateRoleDescriptionResponse)
-_UPDATE_ASSUME_ROLE_POLICY = changing("iam:UpdateAssumeRolePolicy", wire.UpdateAssumeRolePolicyResponse)
-_CREATE_GROUP = changing("iam:CreateGroup", wire.CreateGroupResponse)
-_GET_GROUP = reading("iam:GetGroup", wire.GetGroupResponse)
-_LIST_GROUPS = reading("iam:ListGroups", wire.ListGroupsResponse)
-_UPDATE_GROUP = changing("iam:UpdateGroup", wire.UpdateGroupResponse)
-_DELETE_GROUP = changing("iam:DeleteGroup", wire.DeleteGroupResponse)
-_ADD_USER_TO_GROUP = changing("iam:AddUserToGroup", wire.AddUserToGroupResponse)
-_REMOVE_USER_FROM_GROUP = changing("iam:RemoveUserFromGroup", wire.RemoveUserFromGroupResponse)
-_LIST_GROUPS_FOR_USER = reading("iam:ListGroupsForUser", wire.ListGroupsForUserResponse)
-_CREATE_INSTANCE_PROFILE = changing("iam:CreateInstanceProfile", wire.CreateInstanceProfileResponse)
-_GET_INSTANCE_PROFILE = reading("iam:GetInstanceProfile", wire.GetInstanceProfileResponse)
-_LIST_INSTANCE_PROFILES = reading("iam:ListInstanceProfiles", wire.ListInstanceProfilesResponse)
-_LIST_INSTANCE_PROFILES_FOR_ROLE = reading("iam:ListInstanceProfilesForRole", wire.ListInstanceProfilesForRoleResponse)
-_DELETE_INSTANCE_PROFILE = changing("iam:DeleteInstanceProfile", wire.DeleteInstanceProfileResponse)
-_ADD_ROLE_TO_INSTANCE_PROFILE = changing("iam:AddRoleToInstanceProfile", wire.AddRoleToInstanceProfileResponse)
+_CREATE_USER = changing("iam:CreateUser", lambda: wire.CreateUserResponse)
+_GET_USER = reading("iam:GetUser", lambda: wire.GetUserResponse)
+_LIST_USERS = reading("iam:ListUsers", lambda: wire.ListUsersResponse)
+_DELETE_USER = changing("iam:DeleteUser", lambda: wire.DeleteUserResponse)
+_UPDATE_USER = changing("iam:UpdateUser", lambda: wire.UpdateUserResponse)
+_CREATE_ACCESS_KEY = changing("iam:CreateAccessKey", lambda: wire.CreateAccessKeyResponse)
+_LIST_ACCESS_KEYS = reading("iam:ListAccessKeys", lambda: wire.ListAccessKeysResponse)
+_UPDATE_ACCESS_KEY = changing("iam:UpdateAccessKey", lambda: wire.UpdateAccessKeyResponse)
+_DELETE_ACCESS_KEY = changing("iam:DeleteAccessKey", lambda: wire.DeleteAccessKeyResponse)
+_GET_ACCESS_KEY_LAST_USED = reading("iam:GetAccessKeyLastUsed", lambda: wire.GetAccessKeyLastUsedResponse)
+_CREATE_ROLE = changing("iam:CreateRole", lambda: wire.CreateRoleResponse)
+_GET_ROLE = reading("iam:GetRole", lambda: wire.GetRoleResponse)
+_LIST_ROLES = reading("iam:ListRoles", lambda: wire.ListRolesResponse)
+_DELETE_ROLE = changing("iam:DeleteRole", lambda: wire.DeleteRoleResponse)
+_UPDATE_ROLE = changing("iam:UpdateRole", lambda: wire.UpdateRoleResponse)
+_UPDATE_ROLE_DESCRIPTION = changing("iam:UpdateRoleDescription", lambda: wire.UpdateRoleDescriptionResponse)
+_UPDATE_ASSUME_ROLE_POLICY = changing("iam:UpdateAssumeRolePolicy", lambda: wire.UpdateAssumeRolePolicyResponse)
+_CREATE_GROUP = changing("iam:CreateGroup", lambda: wire.CreateGroupResponse)
+_GET_GROUP = reading("iam:GetGroup", lambda: wire.GetGroupResponse)
+_LIST_GROUPS = reading("iam:ListGroups", lambda: wire.ListGroupsResponse)
+_UPDATE_GROUP = changing("iam:UpdateGroup", lambda: wire.UpdateGroupResponse)
+_DELETE_GROUP = changing("iam:DeleteGroup", lambda: wire.DeleteGroupResponse)
+_ADD_USER_TO_GROUP = changing("iam:AddUserToGroup", lambda: wire.AddUserToGroupResponse)
+_REMOVE_USER_FROM_GROUP = changing("iam:RemoveUserFromGroup", lambda: wire.RemoveUserFromGroupResponse)
+_LIST_GROUPS_FOR_USER = reading("iam:ListGroupsForUser", lambda: wire.ListGroupsForUserResponse)
+_CREATE_INSTANCE_PROFILE = changing("iam:CreateInstanceProfile", lambda: wire.CreateInstanceProfileResponse)
+_GET_INSTANCE_PROFILE = reading("iam:GetInstanceProfile", lambda: wire.GetInstanceProfileResponse)
+_LIST_INSTANCE_PROFILES = reading("iam:ListInstanceProfiles", lambda: wire.ListInstanceProfilesResponse)
+_LIST_INSTANCE_PROFILES_FOR_ROLE = reading(
+    "iam:ListInstanceProfilesForRole", lambda: wire.ListInstanceProfilesForRoleResponse
+)
+_DELETE_INSTANCE_PROFILE = changing("iam:DeleteInstanceProfile", lambda: wire.DeleteInstanceProfileResponse)
+_ADD_ROLE_TO_INSTANCE_PROFILE = changing("iam:AddRoleToInstanceProfile", lambda: wire.AddRoleToInstanceProfileResponse)
 _REMOVE_ROLE_FROM_INSTANCE_PROFILE = changing(
-    "iam:RemoveRoleFromInstanceProfile", wire.RemoveRoleFromInstanceProfileResponse
+    "iam:RemoveRoleFromInstanceProfile", lambda: wire.RemoveRoleFromInstanceProfileResponse
 )
-_TAG_INSTANCE_PROFILE = changing("iam:TagInstanceProfile", wire.TagInstanceProfileResponse)
-_UNTAG_INSTANCE_PROFILE = changing("iam:UntagInstanceProfile", wire.UntagInstanceProfileResponse)
-_LIST_INSTANCE_PROFILE_TAGS = reading("iam:ListInstanceProfileTags", wire.ListInstanceProfileTagsResponse)
-_PUT_USER_POLICY = changing("iam:PutUserPolicy", wire.PutUserPolicyResponse)
-_GET_USER_POLICY = reading("iam:GetUserPolicy", wire.GetUserPolicyResponse)
-_LIST_USER_POLICIES = reading("iam:ListUserPolicies", wire.ListUserPoliciesResponse)
-_DELETE_USER_POLICY = changing("iam:DeleteUserPolicy", wire.DeleteUserPolicyResponse)
-_PUT_ROLE_POLICY = changing("iam:PutRolePolicy", wire.PutRolePolicyResponse)
-_GET_ROLE_POLICY = reading("iam:GetRolePolicy", wire.GetRolePolicyResponse)
-_LIST_ROLE_POLICIES = reading("iam:ListRolePolicies", wire.ListRolePoliciesResponse)
-_DELETE_ROLE_POLICY = changing("iam:DeleteRolePolicy", wire.DeleteRolePolicyResponse)
-_PUT_GROUP_POLICY = changing("iam:PutGroupPolicy", wire.PutGroupPolicyResponse)
-_GET_GROUP_POLICY = reading("iam:GetGroupPolicy", wire.GetGroupPolicyResponse)
-_LIST_GROUP_POLICIES = reading("iam:ListGroupPolicies", wire.ListGroupPoliciesResponse)
-_DELETE_GROUP_POLICY = changing("iam:DeleteGroupPolicy", wire.DeleteGroupPolicyResponse)
-_CREATE_POLICY = changing("iam:CreatePolicy", wire.CreatePolicyResponse)
-_GET_POLICY = reading("iam:GetPolicy", wire.GetPolicyResponse)
-_LIST_POLICIES = reading("iam:ListPolicies", wire.ListPoliciesResponse)
-_DELETE_POLICY = changing("iam:DeletePolicy", wire.DeletePolicyResponse)
-_CREATE_POLICY_VERSION = changing("iam:CreatePolicyVersion", wire.CreatePolicyVersionResponse)
-_GET_POLICY_VERSION = reading("iam:GetPolicyVersion", wire.GetPolicyVersionResponse)
-_LIST_POLICY_VERSIONS = reading("iam:ListPolicyVersions", wire.ListPolicyVersionsResponse)
-_SET_DEFAULT_POLICY_VERSION = changing("iam:SetDefaultPolicyVersion", wire.SetDefaultPolicyVersionResponse)
-_DELETE_POLICY_VERSION = changing("iam:DeletePolicyVersion", wire.DeletePolicyVersionResponse)
-_ATTACH_USER_POLICY = changing("iam:AttachUserPolicy", wire.AttachUserPolicyResponse)
-_DETACH_USER_POLICY = changing("iam:DetachUserPolicy", wire.DetachUserPolicyResponse)
-_LIST_ATTACHED_USER_POLICIES = reading("iam:ListAttachedUserPolicies", wire.ListAttachedUserPoliciesResponse)
-_ATTACH_ROLE_POLICY = changing("iam:AttachRolePolicy", wire.AttachRolePolicyResponse)
-_DETACH_ROLE_POLICY = changing("iam:DetachRolePolicy", wire.DetachRolePolicyResponse)
-_LIST_ATTACHED_ROLE_POLICIES = reading("iam:ListAttachedRolePolicies", wire.ListAttachedRolePoliciesResponse)
-_ATTACH_GROUP_POLICY = changing("iam:AttachGroupPolicy", wire.AttachGroupPolicyResponse)
-_DETACH_GROUP_POLICY = changing("iam:DetachGroupPolicy", wire.DetachGroupPolicyResponse)
-_LIST_ATTACHED_GROUP_POLICIES = reading("iam:ListAttachedGroupPolicies", wire.ListAttachedGroupPoliciesResponse)
-_LIST_ENTITIES_FOR_POLICY = reading("iam:ListEntitiesForPolicy", wire.ListEntitiesForPolicyResponse)
-_PUT_USER_PERMISSIONS_BOUNDARY = changing("iam:PutUserPermissionsBoundary", wire.PutUserPermissionsBoundaryResponse)
+_TAG_INSTANCE_PROFILE = changing("iam:TagInstanceProfile", lambda: wire.TagInstanceProfileResponse)
+_UNTAG_INSTANCE_PROFILE = changing("iam:UntagInstanceProfile", lambda: wire.UntagInstanceProfileResponse)
+_LIST_INSTANCE_PROFILE_TAGS = reading("iam:ListInstanceProfileTags", lambda: wire.ListInstanceProfileTagsResponse)
+_PUT_USER_POLICY = changing("iam:PutUserPolicy", lambda: wire.PutUserPolicyResponse)
+_GET_USER_POLICY = reading("iam:GetUserPolicy", lambda: wire.GetUserPolicyResponse)
+_LIST_USER_POLICIES = reading("iam:ListUserPolicies", lambda: wire.ListUserPoliciesResponse)
+_DELETE_USER_POLICY = changing("iam:DeleteUserPolicy", lambda: wire.DeleteUserPolicyResponse)
+_PUT_ROLE_POLICY = changing("iam:PutRolePolicy", lambda: wire.PutRolePolicyResponse)
+_GET_ROLE_POLICY = reading("iam:GetRolePolicy", lambda: wire.GetRolePolicyResponse)
+_LIST_ROLE_POLICIES = reading("iam:ListRolePolicies", lambda: wire.ListRolePoliciesResponse)
+_DELETE_ROLE_POLICY = changing("iam:DeleteRolePolicy", lambda: wire.DeleteRolePolicyResponse)
+_PUT_GROUP_POLICY = changing("iam:PutGroupPolicy", lambda: wire.PutGroupPolicyResponse)
+_GET_GROUP_POLICY = reading("iam:GetGroupPolicy", lambda: wire.GetGroupPolicyResponse)
+_LIST_GROUP_POLICIES = reading("iam:ListGroupPolicies", lambda: wire.ListGroupPoliciesResponse)
+_DELETE_GROUP_POLICY = changing("iam:DeleteGroupPolicy", lambda: wire.DeleteGroupPolicyResponse)
+_CREATE_POLICY = changing("iam:CreatePolicy", lambda: wire.CreatePolicyResponse)
+_GET_POLICY = reading("iam:GetPolicy", lambda: wire.GetPolicyResponse)
+_LIST_POLICIES = reading("iam:ListPolicies", lambda: wire.ListPoliciesResponse)
+_DELETE_POLICY = changing("iam:DeletePolicy", lambda: wire.DeletePolicyResponse)
+_CREATE_POLICY_VERSION = changing("iam:CreatePolicyVersion", lambda: wire.CreatePolicyVersionResponse)
+_GET_POLICY_VERSION = reading("iam:GetPolicyVersion", lambda: wire.GetPolicyVersionResponse)
+_LIST_POLICY_VERSIONS = reading("iam:ListPolicyVersions", lambda: wire.ListPolicyVersionsResponse)
+_SET_DEFAULT_POLICY_VERSION = changing("iam:SetDefaultPolicyVersion", lambda: wire.SetDefaultPolicyVersionResponse)
+_DELETE_POLICY_VERSION = changing("iam:DeletePolicyVersion", lambda: wire.DeletePolicyVersionResponse)
+_ATTACH_USER_POLICY = changing("iam:AttachUserPolicy", lambda: wire.AttachUserPolicyResponse)
+_DETACH_USER_POLICY = changing("iam:DetachUserPolicy", lambda: wire.DetachUserPolicyResponse)
+_LIST_ATTACHED_USER_POLICIES = reading("iam:ListAttachedUserPolicies", lambda: wire.ListAttachedUserPoliciesResponse)
+_ATTACH_ROLE_POLICY = changing("iam:AttachRolePolicy", lambda: wire.AttachRolePolicyResponse)
+_DETACH_ROLE_POLICY = changing("iam:DetachRolePolicy", lambda: wire.DetachRolePolicyResponse)
+_LIST_ATTACHED_ROLE_POLICIES = reading("iam:ListAttachedRolePolicies", lambda: wire.ListAttachedRolePoliciesResponse)
+_ATTACH_GROUP_POLICY = changing("iam:AttachGroupPolicy", lambda: wire.AttachGroupPolicyResponse)
+_DETACH_GROUP_POLICY = changing("iam:DetachGroupPolicy", lambda: wire.DetachGroupPolicyResponse)
+_LIST_ATTACHED_GROUP_POLICIES = reading("iam:ListAttachedGroupPolicies", lambda: wire.ListAttachedGroupPoliciesResponse)
+_LIST_ENTITIES_FOR_POLICY = reading("iam:ListEntitiesForPolicy", lambda: wire.ListEntitiesForPolicyResponse)
+_PUT_USER_PERMISSIONS_BOUNDARY = changing(
+    "iam:PutUserPermissionsBoundary", lambda: wire.PutUserPermissionsBoundaryResponse
+)
 _DELETE_USER_PERMISSIONS_BOUNDARY = changing(
-    "iam:DeleteUserPermissionsBoundary", wire.DeleteUserPermissionsBoundaryResponse
+    "iam:DeleteUserPermissionsBoundary", lambda: wire.DeleteUserPermissionsBoundaryResponse
 )
-_PUT_ROLE_PERMISSIONS_BOUNDARY = changing("iam:PutRolePermissionsBoundary", wire.PutRolePermissionsBoundaryResponse)
+_PUT_ROLE_PERMISSIONS_BOUNDARY = changing(
+    "iam:PutRolePermissionsBoundary", lambda: wire.PutRolePermissionsBoundaryResponse
+)
 _DELETE_ROLE_PERMISSIONS_BOUNDARY = changing(
-    "iam:DeleteRolePermissionsBoundary", wire.DeleteRolePermissionsBoundaryResponse
+    "iam:DeleteRolePermissionsBoundary", lambda: wire.DeleteRolePermissionsBoundaryResponse
 )
-_TAG_USER = changing("iam:TagUser", wire.TagUserResponse)
-_UNTAG_USER = changing("iam:UntagUser", wire.UntagUserResponse)
-_TAG_ROLE = changing("iam:TagRole", wire.TagRoleResponse)
-_UNTAG_ROLE = changing("iam:UntagRole", wire.UntagRoleResponse)
-_TAG_POLICY = changing("iam:TagPolicy", wire.TagPolicyResponse)
-_UNTAG_POLICY = changing("iam:UntagPolicy", wire.UntagPolicyResponse)
-_LIST_USER_TAGS = reading("iam:ListUserTags", wire.ListUserTagsResponse)
-_LIST_ROLE_TAGS = reading("iam:ListRoleTags", wire.ListRoleTagsResponse)
-_LIST_POLICY_TAGS = reading("iam:ListPolicyTags", wire.ListPolicyTagsResponse)
-_CREATE_OPEN_ID_CONNECT_PROVIDER = changing("iam:CreateOpenIDConnectProvider", wire.CreateOpenIDConnectProviderResponse)
-_GET_OPEN_ID_CONNECT_PROVIDER = reading("iam:GetOpenIDConnectProvider", wire.GetOpenIDConnectProviderResponse)
-_LIST_OPEN_ID_CONNECT_PROVIDERS = reading("iam:ListOpenIDConnectProviders", wire.ListOpenIDConnectProvidersResponse)
-_DELETE_OPEN_ID_CONNECT_PROVIDER = changing("iam:DeleteOpenIDConnectProvider", wire.DeleteOpenIDConnectProviderResponse)
+_TAG_USER = changing("iam:TagUser", lambda: wire.TagUserResponse)
+_UNTAG_USER = changing("iam:UntagUser", lambda: wire.UntagUserResponse)
+_TAG_ROLE = changing("iam:TagRole", lambda: wire.TagRoleResponse)
+_UNTAG_ROLE = changing("iam:UntagRole", lambda: wire.UntagRoleResponse)
+_TAG_POLICY = changing("iam:TagPolicy", lambda: wire.TagPolicyResponse)
+_UNTAG_POLICY = changing("iam:UntagPolicy", lambda: wire.UntagPolicyResponse)
+_LIST_USER_TAGS = reading("iam:ListUserTags", lambda: wire.ListUserTagsResponse)
+_LIST_ROLE_TAGS = reading("iam:ListRoleTags", lambda: wire.ListRoleTagsResponse)
+_LIST_POLICY_TAGS = reading("iam:ListPolicyTags", lambda: wire.ListPolicyTagsResponse)
+_CREATE_OPEN_ID_CONNECT_PROVIDER = changing(
+    "iam:CreateOpenIDConnectProvider", lambda: wire.CreateOpenIDConnectProviderResponse
+)
+_GET_OPEN_ID_CONNECT_PROVIDER = reading("iam:GetOpenIDConnectProvider", lambda: wire.GetOpenIDConnectProviderResponse)
+_LIST_OPEN_ID_CONNECT_PROVIDERS = reading(
+    "iam:ListOpenIDConnectProviders", lambda: wire.ListOpenIDConnectProvidersResponse
+)
+_DELETE_OPEN_ID_CONNECT_PROVIDER = changing(
+    "iam:DeleteOpenIDConnectProvider", lambda: wire.DeleteOpenIDConnectProviderResponse
+)
 _ADD_CLIENT_ID_TO_OPEN_ID_CONNECT_PROVIDER = changing(
-    "iam:AddClientIDToOpenIDConnectProvider", wire.AddClientIDToOpenIDConnectProviderResponse
+    "iam:AddClientIDToOpenIDConnectProvider", lambda: wire.AddClientIDToOpenIDConnectProviderResponse
 )
 _REMOVE_CLIENT_ID_FROM_OPEN_ID_CONNECT_PROVIDER = changing(
-    "iam:RemoveClientIDFromOpenIDConnectProvider", wire.RemoveClientIDFromOpenIDConnectProviderResponse
+    "iam:RemoveClientIDFromOpenIDConnectProvider", lambda: wire.RemoveClientIDFromOpenIDConnectProviderResponse
 )
 _UPDATE_OPEN_ID_CONNECT_PROVIDER_THUMBPRINT = changing(
-    "iam:UpdateOpenIDConnectProviderThumbprint", wire.UpdateOpenIDConnectProviderThumbprintResponse
+    "iam:UpdateOpenIDConnectProviderThumbprint", lambda: wire.UpdateOpenIDConnectProviderThumbprintResponse
 )
-_TAG_OPEN_ID_CONNECT_PROVIDER = changing("iam:TagOpenIDConnectProvider", wire.TagOpenIDConnectProviderResponse)
-_UNTAG_OPEN_ID_CONNECT_PROVIDER = changing("iam:UntagOpenIDConnectProvider", wire.UntagOpenIDConnectProviderResponse)
+_TAG_OPEN_ID_CONNECT_PROVIDER = changing("iam:TagOpenIDConnectProvider", lambda: wire.TagOpenIDConnectProviderResponse)
+_UNTAG_OPEN_ID_CONNECT_PROVIDER = changing(
+    "iam:UntagOpenIDConnectProvider", lambda: wire.UntagOpenIDConnectProviderResponse
+)
 _LIST_OPEN_ID_CONNECT_PROVIDER_TAGS = reading(
-    "iam:ListOpenIDConnectProviderTags", wire.ListOpenIDConnectProviderTagsResponse
+    "iam:ListOpenIDConnectProviderTags", lambda: wire.ListOpenIDConnectProviderTagsResponse
 )
-_CREATE_SERVICE_LINKED_ROLE = changing("iam:CreateServiceLinkedRole", wire.CreateServiceLinkedRoleResponse)
-_DELETE_SERVICE_LINKED_ROLE = changing("iam:DeleteServiceLinkedRole", wire.DeleteServiceLinkedRoleResponse)
+_CREATE_SERVICE_LINKED_ROLE = changing("iam:CreateServiceLinkedRole", lambda: wire.CreateServiceLinkedRoleResponse)
+_DELETE_SERVICE_LINKED_ROLE = changing("iam:DeleteServiceLinkedRole", lambda: wire.DeleteServiceLinkedRoleResponse)
 _GET_SERVICE_LINKED_ROLE_DELETION_STATUS = reading(
-    "iam:GetServiceLinkedRoleDeletionStatus", wire.GetServiceLinkedRoleDeletionStatusResponse
+    "iam:GetServiceLinkedRoleDeletionStatus", lambda: wire.GetServiceLinkedRoleDeletionStatusResponse
 )
-_LIST_MFA_DEVICES = reading("iam:ListMFADevices", wire.ListMFADevicesResponse)
-_LIST_VIRTUAL_MFA_DEVICES = reading("iam:ListVirtualMFADevices", wire.ListVirtualMFADevicesResponse)
-_LIST_SSH_PUBLIC_KEYS = reading("iam:ListSSHPublicKeys", wire.ListSSHPublicKeysResponse)
-_LIST_SIGNING_CERTIFICATES = reading("iam:ListSigningCertificates", wire.ListSigningCertificatesResponse)
+_LIST_MFA_DEVICES = reading("iam:ListMFADevices", lambda: wire.ListMFADevicesResponse)
+_LIST_VIRTUAL_MFA_DEVICES = reading("iam:ListVirtualMFADevices", lambda: wire.ListVirtualMFADevicesResponse)
+_LIST_SSH_PUBLIC_KEYS = reading("iam:ListSSHPublicKeys", lambda: wire.ListSSHPublicKeysResponse)
+_LIST_SIGNING_CERTIFICATES = reading("iam:ListSigningCertificates", lambda: wire.ListSigningCertificatesResponse)
 _LIST_SERVICE_SPECIFIC_CREDENTIALS = reading(
-    "iam:ListServiceSpecificCredentials", wire.ListServiceSpecificCredentialsResponse
+    "iam:ListServiceSpecificCredentials", lambda: wire.ListServiceSpecificCredentialsResponse
 )
-_LIST_ACCOUNT_ALIASES = reading("iam:ListAccountAliases", wire.ListAccountAliasesResponse)
-_GET_LOGIN_PROFILE = reading("iam:GetLoginProfile", wire.GetLoginProfileResponse)
-_DELETE_LOGIN_PROFILE = reading("iam:DeleteLoginProfile", wire.DeleteLoginProfileResponse)
+_LIST_ACCOUNT_ALIASES = reading("iam:ListAccountAliases", lambda: wire.ListAccountAliasesResponse)
+_GET_LOGIN_PROFILE = reading("iam:GetLoginProfile", lambda: wire.GetLoginProfileResponse)
+_DELETE_LOGIN_PROFILE = reading("iam:DeleteLoginProfile", lambda: wire.DeleteLoginProfileResponse)
 
 
 class IamOperations(ServiceCalls):

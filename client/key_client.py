@@ -1,7 +1,7 @@
 """`KeyClient`, the async client for trio and asyncio.
 
-Envelope encryption and the IAM operations are imported on first use. They would add a fifth to a short program's CPU
-time.
+Envelope encryption, failover and the IAM operations are imported on first use, because imports take most of a short
+program's time.
 """
 
 import inspect
@@ -10,35 +10,37 @@ import os
 import weakref
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self, override
+
+from msgspec.structs import replace
 
 from keycluster.client.aliases import call_with_alias, needs_lookup
 from keycluster.client.bulk import CONCURRENCY, AsyncResults, ItemReader, Workers, check_arguments
 from keycluster.client.calls import Calls, Operation
 from keycluster.client.credentials import CredentialProvider, Credentials
+from keycluster.client.dry_run import CURRENT as CURRENT_DRY_RUN
 from keycluster.client.endpoints import Endpoints, read_endpoints
-from keycluster.client.envelope.data_keys import DataKeyCache, DataKeyCacheLimits
-from keycluster.client.envelope.files import AnySink, AnySource
 from keycluster.client.envelope.format import FRAME_BYTES_DEFAULT, FRAME_BYTES_MAX_DEFAULT, Suite
 from keycluster.client.envelope.regions import RegionList
-from keycluster.client.envelope.results import EnvelopeResult, Progress
 from keycluster.client.environment import REAL, ClientEnvironment
-from keycluster.client.failover import Failover
 from keycluster.client.nodes import NodeStatistics
 from keycluster.client.operations import Operations
 from keycluster.client.region import AtNode, Region
-from keycluster.client.renewal import RenewingRegion
 from keycluster.client.sts import StsOperations
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.frames import USER_AGENT_CHARS_MAX
 from keycluster.cluster.wire.operations import Shape
-
-if TYPE_CHECKING:
-    from keycluster.client.envelope.streams import DataKeys
-    from keycluster.client.iam import IamOperations
+lazy from keycluster.client.envelope import streams
+lazy from keycluster.client.envelope.data_keys import DataKeyCache, DataKeyCacheLimits
+lazy from keycluster.client.envelope.files import AnySink, AnySource
+lazy from keycluster.client.envelope.results import EnvelopeResult, Progress
+lazy from keycluster.client.envelope.streams import DataKeys
+lazy from keycluster.client.failover import Failover
+lazy from keycluster.client.iam import IamOperations
+lazy from keycluster.client.renewal import RenewingRegion
+lazy from keycluster.client.rolesanywhere import RolesAnywhereOperations
 
 TIMEOUT_SECONDS = 10.0  # Covers several failovers: an election takes 1 s, a dead node's lease another.
 FOR_EVER_SECONDS = 1e9  # Thirty years, in place of `math.inf`: deadlines are computed with it.
@@ -60,9 +62,12 @@ class RegionOperations(Operations):
     @cached_property
     def iam(self) -> IamOperations:
         """IAM operations: users, roles and their policies."""
-        from keycluster.client.iam import IamOperations
-
         return IamOperations(self)
+
+    @cached_property
+    def rolesanywhere(self) -> RolesAnywhereOperations:
+        """IAM Roles Anywhere's operations: trust anchors, profiles and CRLs."""
+        return RolesAnywhereOperations(self)
 
     def at(self, node: str, *, fails_over: bool = False) -> RegionOperations:
         """Returns the same operations, sent only to this node. With `fails_over`, others replace it if it fails.
@@ -76,14 +81,18 @@ class RegionOperations(Operations):
     def _through(self, at: AtNode) -> RegionOperations:
         return RegionOperations(self._region, timeout=self._timeout, at=at)
 
+    @override
     def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         seconds = self._timeout if timeout is None else _finite(timeout)
         if operation.id_field and needs_lookup(operation, request):
             return call_with_alias(self, operation, request, seconds)
+        if (dry_run := CURRENT_DRY_RUN.get()) is not None and dry_run.takes(operation, region := self._region.name):
+            return dry_run.call(operation, request, region, partial(self.simulate_requests, timeout=seconds))
         if self._failover is not None:
             return self._failover.call(operation, request, seconds)
         return self._region.call(operation, request, timeout=seconds, at=self._only_at)
 
+    @override
     def _claim(self) -> bytes:
         return self._region.claim()
 
@@ -95,9 +104,11 @@ class _AccountReads(RegionOperations):
         super().__init__(region, timeout=timeout, at=at)
         self._account = account
 
+    @override
     def _through(self, at: AtNode) -> RegionOperations:
         return _AccountReads(self._region, timeout=self._timeout, account=self._account, at=at)
 
+    @override
     def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         if "/" not in operation.name:  # After an alias's lookup, the call comes here again.
             operation = replace(operation, name=f"{self._account}/{operation.name}")
@@ -328,6 +339,18 @@ class KeyClient(RegionOperations):
 
     # Envelope encryption.
 
+    def evict_data_keys(self, key_id: str) -> int:
+        """Removes one KMS key's data keys from the `data_key_cache`, and returns their number.
+
+        The next message under that key, or a related multi-Region key, asks the region. A call that has begun may still
+        succeed, but its data key isn't cached or shared with later calls.
+
+        Prefer the key's id or ARN. An alias isn't looked up, because the region may deny that by now. It stands for the
+        keys of the cached data keys that were requested by that alias, and so for none if those have expired.
+        """
+        cache = self._cache()
+        return 0 if cache is None else cache.evict(key_id)
+
     async def encrypt_stream(
         self,
         source: AnySource,
@@ -349,8 +372,6 @@ class KeyClient(RegionOperations):
         `progress` is called with the number of bytes read so far. Neither file is closed. Raises the errors of
         `generate_data_key` and of the files.
         """
-        from keycluster.client.envelope import streams
-
         return await streams.encrypt_stream(
             self,
             source,
@@ -383,8 +404,6 @@ class KeyClient(RegionOperations):
         errors of `decrypt` and of the files. A multi-Region key stands for its related keys in all regions. An alias
         stands for the key that it names now, and needs no further permission.
         """
-        from keycluster.client.envelope import streams
-
         return await streams.decrypt_stream(
             self,
             source,
@@ -409,8 +428,6 @@ class KeyClient(RegionOperations):
 
         A `str` is encoded as UTF-8, and another buffer gives its bytes. `decrypt_text` always returns bytes.
         """
-        from keycluster.client.envelope import streams
-
         return await streams.encrypt_text(
             self,
             _utf8(plaintext) if isinstance(plaintext, str) else plaintext,
@@ -428,8 +445,6 @@ class KeyClient(RegionOperations):
 
         The other arguments and the errors are those of `decrypt_stream`.
         """
-        from keycluster.client.envelope import streams
-
         return await streams.decrypt_text(
             self, text, key_id=key_id, encryption_context=encryption_context, cache=self._cache(), regions=self._regions
         )

@@ -12,7 +12,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack, suppress
-from typing import Any, Final
+from typing import Any, Final, override
 
 from keycluster.client import system
 from keycluster.client.key_client import KeyClient
@@ -33,9 +33,11 @@ class _EventLoop(asyncio.SelectorEventLoop):
         # Not epoll or kqueue: their state is in the kernel, where a forked child could change or close it.
         super().__init__(getattr(selectors, "PollSelector", selectors.SelectSelector)())
 
+    @override
     def time(self) -> float:
         return monotonic()
 
+    @override
     async def create_connection(self, *arguments: Any, **options: Any) -> Any:
         transport: Any
         transport, protocol = await super().create_connection(*arguments, **options)

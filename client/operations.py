@@ -2,165 +2,197 @@
 """One method per operation, with boto3's method names and AWS's parameters in snake_case.
 
 Fields and limits are in cluster/wire/: operations.py (KMS), admin/ (region administration), hsm_clusters.py,
-custody.py, nodes.py, trail.py, and access.py (policy simulation and role sessions).
+custody.py, dry_runs.py, key_materials.py, nodes.py, trail.py, and access.py (policy simulation and role sessions).
 """
 
 from collections.abc import Sequence
 
 from keycluster.client.calls import Calls, binary, changing, listed, members, reading
-from keycluster.cluster.wire import access, admin, custody, hsm_clusters, nodes, trail
 from keycluster.cluster.wire import operations as wire
+lazy from keycluster.cluster.wire import access, admin, custody, dry_runs, hsm_clusters, key_materials, nodes, trail
 
-_ENCRYPT = reading("Encrypt", wire.EncryptResponse)
-_DECRYPT = reading("Decrypt", wire.DecryptResponse)
-_RE_ENCRYPT = reading("ReEncrypt", wire.ReEncryptResponse)
-_GENERATE_DATA_KEY = reading("GenerateDataKey", wire.GenerateDataKeyResponse)
+_ENCRYPT = reading("Encrypt", lambda: wire.EncryptResponse)
+_DECRYPT = reading("Decrypt", lambda: wire.DecryptResponse)
+_RE_ENCRYPT = reading("ReEncrypt", lambda: wire.ReEncryptResponse)
+_GENERATE_DATA_KEY = reading("GenerateDataKey", lambda: wire.GenerateDataKeyResponse)
 _GENERATE_DATA_KEY_WITHOUT_PLAINTEXT = reading(
-    "GenerateDataKeyWithoutPlaintext", wire.GenerateDataKeyWithoutPlaintextResponse
+    "GenerateDataKeyWithoutPlaintext", lambda: wire.GenerateDataKeyWithoutPlaintextResponse
 )
-_GENERATE_DATA_KEY_PAIR = reading("GenerateDataKeyPair", wire.GenerateDataKeyPairResponse)
+_GENERATE_DATA_KEY_PAIR = reading("GenerateDataKeyPair", lambda: wire.GenerateDataKeyPairResponse)
 _GENERATE_DATA_KEY_PAIR_WITHOUT_PLAINTEXT = reading(
-    "GenerateDataKeyPairWithoutPlaintext", wire.GenerateDataKeyPairWithoutPlaintextResponse
+    "GenerateDataKeyPairWithoutPlaintext", lambda: wire.GenerateDataKeyPairWithoutPlaintextResponse
 )
-_GENERATE_RANDOM = reading("GenerateRandom", wire.GenerateRandomResponse)
-_GET_PUBLIC_KEY = reading("GetPublicKey", wire.GetPublicKeyResponse)
-_SIGN = reading("Sign", wire.SignResponse)
-_VERIFY = reading("Verify", wire.VerifyResponse)
-_DERIVE_SHARED_SECRET = reading("DeriveSharedSecret", wire.DeriveSharedSecretResponse)
-_ENCAPSULATE = reading("Encapsulate", wire.EncapsulateResponse)
-_DECAPSULATE = reading("Decapsulate", wire.DecapsulateResponse)
-_GENERATE_MAC = reading("GenerateMac", wire.GenerateMacResponse)
-_VERIFY_MAC = reading("VerifyMac", wire.VerifyMacResponse)
-_CREATE_KEY = changing("CreateKey", wire.CreateKeyResponse)
-_DESCRIBE_KEY = reading("DescribeKey", wire.DescribeKeyResponse)
-_LIST_KEYS = reading("ListKeys", wire.ListKeysResponse)
-_ENABLE_KEY = changing("EnableKey", wire.EnableKeyResponse, "key_id")
-_DISABLE_KEY = changing("DisableKey", wire.DisableKeyResponse, "key_id")
-_SCHEDULE_KEY_DELETION = changing("ScheduleKeyDeletion", wire.ScheduleKeyDeletionResponse, "key_id")
-_CANCEL_KEY_DELETION = changing("CancelKeyDeletion", wire.CancelKeyDeletionResponse, "key_id")
-_UPDATE_KEY_DESCRIPTION = changing("UpdateKeyDescription", wire.UpdateKeyDescriptionResponse, "key_id")
-_CREATE_ALIAS = changing("CreateAlias", wire.CreateAliasResponse, "target_key_id")
-_UPDATE_ALIAS = changing("UpdateAlias", wire.UpdateAliasResponse, "target_key_id")
-_DELETE_ALIAS = changing("DeleteAlias", wire.DeleteAliasResponse)
-_LIST_ALIASES = reading("ListAliases", wire.ListAliasesResponse, "key_id")
-_TAG_RESOURCE = changing("TagResource", wire.TagResourceResponse, "key_id")
-_UNTAG_RESOURCE = changing("UntagResource", wire.UntagResourceResponse, "key_id")
-_LIST_RESOURCE_TAGS = reading("ListResourceTags", wire.ListResourceTagsResponse, "key_id")
-_PUT_KEY_POLICY = changing("PutKeyPolicy", wire.PutKeyPolicyResponse, "key_id")
-_GET_KEY_POLICY = reading("GetKeyPolicy", wire.GetKeyPolicyResponse, "key_id")
-_LIST_KEY_POLICIES = reading("ListKeyPolicies", wire.ListKeyPoliciesResponse, "key_id")
-_CREATE_GRANT = changing("CreateGrant", wire.CreateGrantResponse, "key_id")
-_LIST_GRANTS = reading("ListGrants", wire.ListGrantsResponse, "key_id")
-_LIST_RETIRABLE_GRANTS = reading("ListRetirableGrants", wire.ListRetirableGrantsResponse)
-_RETIRE_GRANT = changing("RetireGrant", wire.RetireGrantResponse, "key_id")
-_REVOKE_GRANT = changing("RevokeGrant", wire.RevokeGrantResponse, "key_id")
-_ENABLE_KEY_ROTATION = changing("EnableKeyRotation", wire.EnableKeyRotationResponse, "key_id")
-_DISABLE_KEY_ROTATION = changing("DisableKeyRotation", wire.DisableKeyRotationResponse, "key_id")
-_ROTATE_KEY_ON_DEMAND = changing("RotateKeyOnDemand", wire.RotateKeyOnDemandResponse, "key_id")
-_GET_KEY_ROTATION_STATUS = reading("GetKeyRotationStatus", wire.GetKeyRotationStatusResponse, "key_id")
-_LIST_KEY_ROTATIONS = reading("ListKeyRotations", wire.ListKeyRotationsResponse, "key_id")
-_GET_PARAMETERS_FOR_IMPORT = changing("GetParametersForImport", wire.GetParametersForImportResponse, "key_id")
-_IMPORT_KEY_MATERIAL = changing("ImportKeyMaterial", wire.ImportKeyMaterialResponse, "key_id")
-_DELETE_IMPORTED_KEY_MATERIAL = changing("DeleteImportedKeyMaterial", wire.DeleteImportedKeyMaterialResponse, "key_id")
-_GET_KEY_LAST_USAGE = reading("GetKeyLastUsage", wire.GetKeyLastUsageResponse, "key_id")
-_CREATE_CUSTOM_KEY_STORE = changing("CreateCustomKeyStore", wire.CreateCustomKeyStoreResponse)
-_DESCRIBE_CUSTOM_KEY_STORES = reading("DescribeCustomKeyStores", wire.DescribeCustomKeyStoresResponse)
-_UPDATE_CUSTOM_KEY_STORE = changing("UpdateCustomKeyStore", wire.UpdateCustomKeyStoreResponse)
-_DELETE_CUSTOM_KEY_STORE = changing("DeleteCustomKeyStore", wire.DeleteCustomKeyStoreResponse)
-_CONNECT_CUSTOM_KEY_STORE = changing("ConnectCustomKeyStore", wire.ConnectCustomKeyStoreResponse)
-_DISCONNECT_CUSTOM_KEY_STORE = changing("DisconnectCustomKeyStore", wire.DisconnectCustomKeyStoreResponse)
-_REPLICATE_KEY = changing("ReplicateKey", wire.ReplicateKeyResponse, "key_id")
-_UPDATE_PRIMARY_REGION = changing("UpdatePrimaryRegion", wire.UpdatePrimaryRegionResponse, "key_id")
-_SEARCH_KEYS = reading("SearchKeys", access.SearchKeysResponse)
-_GET_RESOURCES = reading("GetResources", access.GetResourcesResponse)
-_GET_KEY_ACCESS = reading("GetKeyAccess", access.GetKeyAccessResponse, "key_id")
-_PREVIEW_KEY_POLICY = reading("PreviewKeyPolicy", access.PreviewKeyPolicyResponse, "key_id")
-_GET_ROLE_ACCESS = reading("GetRoleAccess", access.GetRoleAccessResponse)
-_GET_IDENTITY_ACCESS = reading("GetIdentityAccess", access.GetIdentityAccessResponse)
-_GET_AUTHORIZATION_DETAILS = reading("GetAuthorizationDetails", access.GetAuthorizationDetailsResponse)
-_LIST_GRANTS_MADE_BY = reading("ListGrantsMadeBy", admin.ListGrantsMadeByResponse)
-_REVOKE_GRANTS_MADE_BY = changing("RevokeGrantsMadeBy", admin.RevokeGrantsMadeByResponse, "key_id")
-_REGISTER_HSM_CLUSTER = changing("RegisterHsmCluster", hsm_clusters.RegisterHsmClusterResponse)
-_DEREGISTER_HSM_CLUSTER = changing("DeregisterHsmCluster", hsm_clusters.DeregisterHsmClusterResponse)
-_LIST_HSM_CLUSTERS = reading("ListHsmClusters", hsm_clusters.ListHsmClustersResponse)
-_PROMOTE_REPLICA = changing("PromoteReplica", admin.PromoteReplicaResponse, "key_id")
-_DROP_REPLICA = changing("DropReplica", admin.DropReplicaResponse, "key_id")
-_READMIT_REPLICA = changing("ReadmitReplica", admin.ReadmitReplicaResponse, "key_id")
-_ACCEPT_SINGLE_COPY = changing("AcceptSingleCopy", admin.AcceptSingleCopyResponse, "key_id")
-_LIST_RELATED_KEYS = reading("ListRelatedKeys", admin.ListRelatedKeysResponse)
-_OFFER_REGION_LINK = changing("OfferRegionLink", admin.OfferRegionLinkResponse)
-_ACCEPT_REGION_LINK = changing("AcceptRegionLink", admin.AcceptRegionLinkResponse)
-_UPDATE_REGION_LINK = changing("UpdateRegionLink", admin.UpdateRegionLinkResponse)
-_REMOVE_REGION_LINK = changing("RemoveRegionLink", admin.RemoveRegionLinkResponse)
-_CONFIRM_REGION_LINK = changing("ConfirmRegionLink", admin.ConfirmRegionLinkResponse)
-_LIST_REGION_LINKS = reading("ListRegionLinks", admin.ListRegionLinksResponse)
-_LIST_ROLE_SESSIONS = reading("ListRoleSessions", access.ListRoleSessionsResponse)
-_REVOKE_ROLE_SESSIONS = changing("RevokeRoleSessions", access.RevokeRoleSessionsResponse)
-_REGISTER_ISSUER = changing("RegisterIssuer", admin.RegisterIssuerResponse)
-_DEREGISTER_ISSUER = changing("DeregisterIssuer", admin.DeregisterIssuerResponse)
-_LIST_ISSUERS = reading("ListIssuers", admin.ListIssuersResponse)
-_REGISTER_SERVICE = changing("RegisterService", admin.RegisterServiceResponse)
-_LIST_SERVICES = reading("ListServices", admin.ListServicesResponse)
-_ADD_ACCOUNT_TO_ORGANISATION = changing("AddAccountToOrganisation", admin.AddAccountToOrganisationResponse)
+_GENERATE_RANDOM = reading("GenerateRandom", lambda: wire.GenerateRandomResponse)
+_GET_PUBLIC_KEY = reading("GetPublicKey", lambda: wire.GetPublicKeyResponse)
+_SIGN = reading("Sign", lambda: wire.SignResponse)
+_VERIFY = reading("Verify", lambda: wire.VerifyResponse)
+_DERIVE_SHARED_SECRET = reading("DeriveSharedSecret", lambda: wire.DeriveSharedSecretResponse)
+_ENCAPSULATE = reading("Encapsulate", lambda: wire.EncapsulateResponse)
+_DECAPSULATE = reading("Decapsulate", lambda: wire.DecapsulateResponse)
+_GENERATE_MAC = reading("GenerateMac", lambda: wire.GenerateMacResponse)
+_VERIFY_MAC = reading("VerifyMac", lambda: wire.VerifyMacResponse)
+_CREATE_KEY = changing("CreateKey", lambda: wire.CreateKeyResponse)
+_DESCRIBE_KEY = reading("DescribeKey", lambda: wire.DescribeKeyResponse)
+_LIST_KEYS = reading("ListKeys", lambda: wire.ListKeysResponse)
+_ENABLE_KEY = changing("EnableKey", lambda: wire.EnableKeyResponse, "key_id")
+_DISABLE_KEY = changing("DisableKey", lambda: wire.DisableKeyResponse, "key_id")
+_SCHEDULE_KEY_DELETION = changing("ScheduleKeyDeletion", lambda: wire.ScheduleKeyDeletionResponse, "key_id")
+_CANCEL_KEY_DELETION = changing("CancelKeyDeletion", lambda: wire.CancelKeyDeletionResponse, "key_id")
+_UPDATE_KEY_DESCRIPTION = changing("UpdateKeyDescription", lambda: wire.UpdateKeyDescriptionResponse, "key_id")
+_CREATE_ALIAS = changing("CreateAlias", lambda: wire.CreateAliasResponse, "target_key_id")
+_UPDATE_ALIAS = changing("UpdateAlias", lambda: wire.UpdateAliasResponse, "target_key_id")
+_DELETE_ALIAS = changing("DeleteAlias", lambda: wire.DeleteAliasResponse)
+_LIST_ALIASES = reading("ListAliases", lambda: wire.ListAliasesResponse, "key_id")
+_TAG_RESOURCE = changing("TagResource", lambda: wire.TagResourceResponse, "key_id")
+_UNTAG_RESOURCE = changing("UntagResource", lambda: wire.UntagResourceResponse, "key_id")
+_LIST_RESOURCE_TAGS = reading("ListResourceTags", lambda: wire.ListResourceTagsResponse, "key_id")
+_PUT_KEY_POLICY = changing("PutKeyPolicy", lambda: wire.PutKeyPolicyResponse, "key_id")
+_GET_KEY_POLICY = reading("GetKeyPolicy", lambda: wire.GetKeyPolicyResponse, "key_id")
+_LIST_KEY_POLICIES = reading("ListKeyPolicies", lambda: wire.ListKeyPoliciesResponse, "key_id")
+_CREATE_GRANT = changing("CreateGrant", lambda: wire.CreateGrantResponse, "key_id")
+_LIST_GRANTS = reading("ListGrants", lambda: wire.ListGrantsResponse, "key_id")
+_LIST_RETIRABLE_GRANTS = reading("ListRetirableGrants", lambda: wire.ListRetirableGrantsResponse)
+_RETIRE_GRANT = changing("RetireGrant", lambda: wire.RetireGrantResponse, "key_id")
+_REVOKE_GRANT = changing("RevokeGrant", lambda: wire.RevokeGrantResponse, "key_id")
+_ENABLE_KEY_ROTATION = changing("EnableKeyRotation", lambda: wire.EnableKeyRotationResponse, "key_id")
+_DISABLE_KEY_ROTATION = changing("DisableKeyRotation", lambda: wire.DisableKeyRotationResponse, "key_id")
+_ROTATE_KEY_ON_DEMAND = changing("RotateKeyOnDemand", lambda: wire.RotateKeyOnDemandResponse, "key_id")
+_GET_KEY_ROTATION_STATUS = reading("GetKeyRotationStatus", lambda: wire.GetKeyRotationStatusResponse, "key_id")
+_LIST_KEY_ROTATIONS = reading("ListKeyRotations", lambda: wire.ListKeyRotationsResponse, "key_id")
+_GET_PARAMETERS_FOR_IMPORT = changing("GetParametersForImport", lambda: wire.GetParametersForImportResponse, "key_id")
+_IMPORT_KEY_MATERIAL = changing("ImportKeyMaterial", lambda: wire.ImportKeyMaterialResponse, "key_id")
+_DELETE_IMPORTED_KEY_MATERIAL = changing(
+    "DeleteImportedKeyMaterial", lambda: wire.DeleteImportedKeyMaterialResponse, "key_id"
+)
+_GET_KEY_LAST_USAGE = reading("GetKeyLastUsage", lambda: wire.GetKeyLastUsageResponse, "key_id")
+_CREATE_CUSTOM_KEY_STORE = changing("CreateCustomKeyStore", lambda: wire.CreateCustomKeyStoreResponse)
+_DESCRIBE_CUSTOM_KEY_STORES = reading("DescribeCustomKeyStores", lambda: wire.DescribeCustomKeyStoresResponse)
+_UPDATE_CUSTOM_KEY_STORE = changing("UpdateCustomKeyStore", lambda: wire.UpdateCustomKeyStoreResponse)
+_DELETE_CUSTOM_KEY_STORE = changing("DeleteCustomKeyStore", lambda: wire.DeleteCustomKeyStoreResponse)
+_CONNECT_CUSTOM_KEY_STORE = changing("ConnectCustomKeyStore", lambda: wire.ConnectCustomKeyStoreResponse)
+_DISCONNECT_CUSTOM_KEY_STORE = changing("DisconnectCustomKeyStore", lambda: wire.DisconnectCustomKeyStoreResponse)
+_REPLICATE_KEY = changing("ReplicateKey", lambda: wire.ReplicateKeyResponse, "key_id")
+_UPDATE_PRIMARY_REGION = changing("UpdatePrimaryRegion", lambda: wire.UpdatePrimaryRegionResponse, "key_id")
+_SEARCH_KEYS = reading("SearchKeys", lambda: access.SearchKeysResponse)
+_GET_RESOURCES = reading("GetResources", lambda: access.GetResourcesResponse)
+_GET_KEY_ACCESS = reading("GetKeyAccess", lambda: access.GetKeyAccessResponse, "key_id")
+_PREVIEW_KEY_POLICY = reading("PreviewKeyPolicy", lambda: access.PreviewKeyPolicyResponse, "key_id")
+_GET_ROLE_ACCESS = reading("GetRoleAccess", lambda: access.GetRoleAccessResponse)
+_GET_IDENTITY_ACCESS = reading("GetIdentityAccess", lambda: access.GetIdentityAccessResponse)
+_GET_AUTHORIZATION_DETAILS = reading("GetAuthorizationDetails", lambda: access.GetAuthorizationDetailsResponse)
+_LIST_GRANTS_MADE_BY = reading("ListGrantsMadeBy", lambda: admin.ListGrantsMadeByResponse)
+_REVOKE_GRANTS_MADE_BY = changing("RevokeGrantsMadeBy", lambda: admin.RevokeGrantsMadeByResponse, "key_id")
+_DISABLE_KEY_MATERIAL = changing("DisableKeyMaterial", lambda: key_materials.DisableKeyMaterialResponse, "key_id")
+_ENABLE_KEY_MATERIAL = changing("EnableKeyMaterial", lambda: key_materials.EnableKeyMaterialResponse, "key_id")
+_LIST_KEY_MATERIALS = reading("ListKeyMaterials", lambda: key_materials.ListKeyMaterialsResponse, "key_id")
+_ABANDON_KEY_STORE = changing("AbandonKeyStore", lambda: admin.AbandonKeyStoreResponse)
+_REGISTER_HSM_CLUSTER = changing("RegisterHsmCluster", lambda: hsm_clusters.RegisterHsmClusterResponse)
+_DEREGISTER_HSM_CLUSTER = changing("DeregisterHsmCluster", lambda: hsm_clusters.DeregisterHsmClusterResponse)
+_LIST_HSM_CLUSTERS = reading("ListHsmClusters", lambda: hsm_clusters.ListHsmClustersResponse)
+_PROMOTE_REPLICA = changing("PromoteReplica", lambda: admin.PromoteReplicaResponse, "key_id")
+_DROP_REPLICA = changing("DropReplica", lambda: admin.DropReplicaResponse, "key_id")
+_READMIT_REPLICA = changing("ReadmitReplica", lambda: admin.ReadmitReplicaResponse, "key_id")
+_ACCEPT_SINGLE_COPY = changing("AcceptSingleCopy", lambda: admin.AcceptSingleCopyResponse, "key_id")
+_LIST_RELATED_KEYS = reading("ListRelatedKeys", lambda: admin.ListRelatedKeysResponse)
+_OFFER_REGION_LINK = changing("OfferRegionLink", lambda: admin.OfferRegionLinkResponse)
+_ACCEPT_REGION_LINK = changing("AcceptRegionLink", lambda: admin.AcceptRegionLinkResponse)
+_UPDATE_REGION_LINK = changing("UpdateRegionLink", lambda: admin.UpdateRegionLinkResponse)
+_REMOVE_REGION_LINK = changing("RemoveRegionLink", lambda: admin.RemoveRegionLinkResponse)
+_CONFIRM_REGION_LINK = changing("ConfirmRegionLink", lambda: admin.ConfirmRegionLinkResponse)
+_LIST_REGION_LINKS = reading("ListRegionLinks", lambda: admin.ListRegionLinksResponse)
+_LIST_ROLE_SESSIONS = reading("ListRoleSessions", lambda: access.ListRoleSessionsResponse)
+_REVOKE_ROLE_SESSIONS = changing("RevokeRoleSessions", lambda: access.RevokeRoleSessionsResponse)
+_REGISTER_ISSUER = changing("RegisterIssuer", lambda: admin.RegisterIssuerResponse)
+_DEREGISTER_ISSUER = changing("DeregisterIssuer", lambda: admin.DeregisterIssuerResponse)
+_LIST_ISSUERS = reading("ListIssuers", lambda: admin.ListIssuersResponse)
+_REGISTER_SERVICE = changing("RegisterService", lambda: admin.RegisterServiceResponse)
+_LIST_SERVICES = reading("ListServices", lambda: admin.ListServicesResponse)
+_ADD_ACCOUNT_TO_ORGANISATION = changing("AddAccountToOrganisation", lambda: admin.AddAccountToOrganisationResponse)
 _REMOVE_ACCOUNT_FROM_ORGANISATION = changing(
-    "RemoveAccountFromOrganisation", admin.RemoveAccountFromOrganisationResponse
+    "RemoveAccountFromOrganisation", lambda: admin.RemoveAccountFromOrganisationResponse
 )
-_LIST_ORGANISATION_ACCOUNTS = reading("ListOrganisationAccounts", admin.ListOrganisationAccountsResponse)
-_SIMULATE_ACCESS = reading("SimulateAccess", access.SimulateAccessResponse)
-_GET_CALLER_PERMISSIONS = reading("GetCallerPermissions", access.GetCallerPermissionsResponse)
-_CHECK_SESSION_CLAIMS = reading("CheckSessionClaims", access.CheckSessionClaimsResponse)
-_LOOKUP_EVENTS = reading("LookupEvents", trail.LookupEventsResponse)
-_GET_USAGE = reading("GetUsage", trail.GetUsageResponse)
-_VERIFY_TRAIL = reading("VerifyTrail", trail.VerifyTrailResponse)
-_LIST_AUDIT_HEADS = reading("ListAuditHeads", admin.ListAuditHeadsResponse)
-_DELIVER_AUDIT_RECORDS = changing("DeliverAuditRecords", admin.DeliverAuditRecordsResponse)
-_NODE_STATUS = reading("NodeStatus", admin.NodeStatusResponse)
-_LIST_NODES = reading("ListNodes", nodes.ListNodesResponse)
-_ISSUE_JOIN_TOKEN = changing("IssueJoinToken", admin.IssueJoinTokenResponse)
-_LIST_JOIN_TOKENS = reading("ListJoinTokens", custody.ListJoinTokensResponse)
-_REVOKE_JOIN_TOKEN = changing("RevokeJoinToken", admin.RevokeJoinTokenResponse)
-_REMOVE_NODE = changing("RemoveNode", admin.RemoveNodeResponse)
-_SET_VOTERS = changing("SetVoters", admin.SetVotersResponse)
-_TRANSFER_LEADERSHIP = changing("TransferLeadership", admin.TransferLeadershipResponse)
-_CREATE_ACCESS_KEY = changing("CreateAccessKey", admin.CreateAccessKeyResponse)
-_CREATE_SCOPED_ACCESS_KEY = changing("CreateScopedAccessKey", admin.CreateScopedAccessKeyResponse)
-_DEACTIVATE_ACCESS_KEY = changing("DeactivateAccessKey", admin.DeactivateAccessKeyResponse)
-_LIST_ACCESS_KEYS = reading("ListAccessKeys", admin.ListAccessKeysResponse)
-_DESCRIBE_CUSTODY = reading("DescribeCustody", custody.DescribeCustodyResponse)
-_SET_QUORUM = changing("SetQuorum", custody.SetQuorumResponse)
-_GET_APPROVAL_REQUEST = reading("GetApprovalRequest", custody.GetApprovalRequestResponse)
-_SUBMIT_APPROVALS = changing("SubmitApprovals", custody.SubmitApprovalsResponse)
-_CREATE_ACCOUNT = changing("CreateAccount", admin.CreateAccountResponse)
-_NAME_ACCOUNT = changing("NameAccount", admin.NameAccountResponse)
-_LIST_ACCOUNTS = reading("ListAccounts", admin.ListAccountsResponse)
-_LIST_ACCOUNT_DEPENDENTS = reading("ListAccountDependents", admin.ListAccountDependentsResponse)
-_SUSPEND_ACCOUNT = changing("SuspendAccount", admin.SuspendAccountResponse)
-_RESUME_ACCOUNTS = changing("ResumeAccounts", admin.ResumeAccountsResponse)
-_CLOSE_ACCOUNT = changing("CloseAccount", admin.CloseAccountResponse)
-_GET_GUARDRAIL = reading("GetGuardrail", admin.GetGuardrailResponse)
-_SET_GUARDRAIL = changing("SetGuardrail", admin.SetGuardrailResponse)
-_RESET_KEY_POLICY = changing("ResetKeyPolicy", admin.ResetKeyPolicyResponse, "key_id")
-_DESCRIBE_ACCOUNT = reading("DescribeAccount", admin.DescribeAccountResponse)
-_SET_ACCOUNT_QUOTA = changing("SetAccountQuota", admin.SetAccountQuotaResponse)
-_DESCRIBE_TIME = reading("DescribeTime", admin.DescribeTimeResponse)
-_CONFIRM_TIME = changing("ConfirmTime", admin.ConfirmTimeResponse)
-_CREATE_BACKUP = reading("CreateBackup", admin.CreateBackupResponse)
-_READ_BACKUP = reading("ReadBackup", admin.ReadBackupResponse)
-_RECORD_BACKUP = changing("RecordBackup", admin.RecordBackupResponse)
-_SET_RECOVERY_KEY = changing("SetRecoveryKey", admin.SetRecoveryKeyResponse)
-_RELEASE_KEY_MATERIAL = changing("ReleaseKeyMaterial", admin.ReleaseKeyMaterialResponse)
-_STOP_ARCHIVE = changing("StopArchive", admin.StopArchiveResponse)
-_ACKNOWLEDGE_FORK = changing("AcknowledgeFork", admin.AcknowledgeForkResponse)
-_FIND_KEYS = reading("FindKeys", admin.FindKeysResponse)
-_TAKE_BACK_KEY = changing("TakeBackKey", admin.TakeBackKeyResponse, "key_id")
-_SET_PUBLIC_ADDRESS = changing("SetPublicAddress", admin.SetPublicAddressResponse)
-_DELETE_PUBLIC_ADDRESS = changing("DeletePublicAddress", admin.DeletePublicAddressResponse)
-_DESCRIBE_RESTORE = reading("DescribeRestore", admin.DescribeRestoreResponse)
-_CONFIRM_RESTORE = changing("ConfirmRestore", admin.ConfirmRestoreResponse)
-_ROTATE_DOMAIN_KEY = changing("RotateDomainKey", admin.RotateDomainKeyResponse)
-_RENEW_AUTHORITIES = changing("RenewAuthorities", admin.RenewAuthoritiesResponse)
-_DESCRIBE_ROTATION = reading("DescribeRotation", admin.DescribeRotationResponse)
-_REPLAY_REVOCATION = changing("ReplayRevocation", admin.ReplayRevocationResponse)
+_LIST_ORGANISATION_ACCOUNTS = reading("ListOrganisationAccounts", lambda: admin.ListOrganisationAccountsResponse)
+_SIMULATE_ACCESS = reading("SimulateAccess", lambda: access.SimulateAccessResponse)
+_GET_CALLER_PERMISSIONS = reading("GetCallerPermissions", lambda: access.GetCallerPermissionsResponse)
+_CHECK_SESSION_CLAIMS = reading("CheckSessionClaims", lambda: access.CheckSessionClaimsResponse)
+_LOOKUP_EVENTS = reading("LookupEvents", lambda: trail.LookupEventsResponse)
+_GET_USAGE = reading("GetUsage", lambda: trail.GetUsageResponse)
+_VERIFY_TRAIL = reading("VerifyTrail", lambda: trail.VerifyTrailResponse)
+_LIST_AUDIT_HEADS = reading("ListAuditHeads", lambda: admin.ListAuditHeadsResponse)
+_DELIVER_AUDIT_RECORDS = changing("DeliverAuditRecords", lambda: admin.DeliverAuditRecordsResponse)
+_NODE_STATUS = reading("NodeStatus", lambda: admin.NodeStatusResponse)
+_LIST_NODES = reading("ListNodes", lambda: nodes.ListNodesResponse)
+_ISSUE_JOIN_TOKEN = changing("IssueJoinToken", lambda: admin.IssueJoinTokenResponse)
+_LIST_JOIN_TOKENS = reading("ListJoinTokens", lambda: custody.ListJoinTokensResponse)
+_REVOKE_JOIN_TOKEN = changing("RevokeJoinToken", lambda: admin.RevokeJoinTokenResponse)
+_REMOVE_NODE = changing("RemoveNode", lambda: admin.RemoveNodeResponse)
+_SET_VOTERS = changing("SetVoters", lambda: admin.SetVotersResponse)
+_TRANSFER_LEADERSHIP = changing("TransferLeadership", lambda: admin.TransferLeadershipResponse)
+_CREATE_ACCESS_KEY = changing("CreateAccessKey", lambda: admin.CreateAccessKeyResponse)
+_CREATE_SCOPED_ACCESS_KEY = changing("CreateScopedAccessKey", lambda: admin.CreateScopedAccessKeyResponse)
+_DEACTIVATE_ACCESS_KEY = changing("DeactivateAccessKey", lambda: admin.DeactivateAccessKeyResponse)
+_LIST_ACCESS_KEYS = reading("ListAccessKeys", lambda: admin.ListAccessKeysResponse)
+_DESCRIBE_CUSTODY = reading("DescribeCustody", lambda: custody.DescribeCustodyResponse)
+_SET_QUORUM = changing("SetQuorum", lambda: custody.SetQuorumResponse)
+_GET_APPROVAL_REQUEST = reading("GetApprovalRequest", lambda: custody.GetApprovalRequestResponse)
+_SUBMIT_APPROVALS = changing("SubmitApprovals", lambda: custody.SubmitApprovalsResponse)
+_CREATE_ACCOUNT = changing("CreateAccount", lambda: admin.CreateAccountResponse)
+_NAME_ACCOUNT = changing("NameAccount", lambda: admin.NameAccountResponse)
+_LIST_ACCOUNTS = reading("ListAccounts", lambda: admin.ListAccountsResponse)
+_LIST_ACCOUNT_DEPENDENTS = reading("ListAccountDependents", lambda: admin.ListAccountDependentsResponse)
+_SIGN_ACCOUNT_STATEMENT = reading("SignAccountStatement", lambda: admin.SignAccountStatementResponse)
+_SUSPEND_ACCOUNT = changing("SuspendAccount", lambda: admin.SuspendAccountResponse)
+_RESUME_ACCOUNTS = changing("ResumeAccounts", lambda: admin.ResumeAccountsResponse)
+_CLOSE_ACCOUNT = changing("CloseAccount", lambda: admin.CloseAccountResponse)
+_GET_GUARDRAIL = reading("GetGuardrail", lambda: admin.GetGuardrailResponse)
+_PREVIEW_GUARDRAIL = reading("PreviewGuardrail", lambda: admin.PreviewGuardrailResponse)
+_SET_GUARDRAIL = changing("SetGuardrail", lambda: admin.SetGuardrailResponse)
+_RESET_KEY_POLICY = changing("ResetKeyPolicy", lambda: admin.ResetKeyPolicyResponse, "key_id")
+_LIST_FORMER_PLACES = reading("ListFormerPlaces", lambda: admin.ListFormerPlacesResponse)
+_CONFIRM_WIPE = changing("ConfirmWipe", lambda: admin.ConfirmWipeResponse)
+_BIND_OPERATOR = changing("BindOperator", lambda: admin.BindOperatorResponse)
+_UNBIND_OPERATOR = changing("UnbindOperator", lambda: admin.UnbindOperatorResponse)
+_REVOKE_PERSON = changing("RevokePerson", lambda: admin.RevokePersonResponse)
+_REINSTATE_PERSON = changing("ReinstatePerson", lambda: admin.ReinstatePersonResponse)
+_LIST_OPERATOR_BINDINGS = reading("ListOperatorBindings", lambda: admin.ListOperatorBindingsResponse)
+_LIST_PEOPLE = reading("ListPeople", lambda: admin.ListPeopleResponse)
+_START_OPERATOR_SESSION = changing("StartOperatorSession", lambda: admin.StartOperatorSessionResponse)
+_END_SESSION = changing("EndSession", lambda: admin.EndSessionResponse)
+_DESCRIBE_ACCOUNT = reading("DescribeAccount", lambda: admin.DescribeAccountResponse)
+_SET_ACCOUNT_QUOTA = changing("SetAccountQuota", lambda: admin.SetAccountQuotaResponse)
+_SET_DEFAULT_RATE_LIMIT = changing("SetDefaultRateLimit", lambda: admin.SetDefaultRateLimitResponse)
+_DESCRIBE_TIME = reading("DescribeTime", lambda: admin.DescribeTimeResponse)
+_CONFIRM_TIME = changing("ConfirmTime", lambda: admin.ConfirmTimeResponse)
+_CREATE_BACKUP = reading("CreateBackup", lambda: admin.CreateBackupResponse)
+_READ_BACKUP = reading("ReadBackup", lambda: admin.ReadBackupResponse)
+_RECORD_BACKUP = changing("RecordBackup", lambda: admin.RecordBackupResponse)
+_SET_RECOVERY_KEY = changing("SetRecoveryKey", lambda: admin.SetRecoveryKeyResponse)
+_RELEASE_KEY_MATERIAL = changing("ReleaseKeyMaterial", lambda: admin.ReleaseKeyMaterialResponse)
+_STOP_ARCHIVE = changing("StopArchive", lambda: admin.StopArchiveResponse)
+_ACKNOWLEDGE_FORK = changing("AcknowledgeFork", lambda: admin.AcknowledgeForkResponse)
+_FIND_KEYS = reading("FindKeys", lambda: admin.FindKeysResponse)
+_TAKE_BACK_KEY = changing("TakeBackKey", lambda: admin.TakeBackKeyResponse, "key_id")
+_SET_PUBLIC_ADDRESS = changing("SetPublicAddress", lambda: admin.SetPublicAddressResponse)
+_DELETE_PUBLIC_ADDRESS = changing("DeletePublicAddress", lambda: admin.DeletePublicAddressResponse)
+_SIMULATE_REQUESTS = reading("SimulateRequests", lambda: dry_runs.SimulateRequestsResponse)
+_DESCRIBE_RESTORE = reading("DescribeRestore", lambda: admin.DescribeRestoreResponse)
+_CONFIRM_RESTORE = changing("ConfirmRestore", lambda: admin.ConfirmRestoreResponse)
+_ROTATE_DOMAIN_KEY = changing("RotateDomainKey", lambda: admin.RotateDomainKeyResponse)
+_RENEW_AUTHORITIES = changing("RenewAuthorities", lambda: admin.RenewAuthoritiesResponse)
+_DESCRIBE_ROTATION = reading("DescribeRotation", lambda: admin.DescribeRotationResponse)
+_DECLARE_THEFT = changing("DeclareTheft", lambda: admin.DeclareTheftResponse)
+_LOCK_OUT = changing("LockOut", lambda: admin.LockOutResponse)
+_CONTAIN_THEFT = changing("ContainTheft", lambda: admin.ContainTheftResponse)
+_ACCEPT_THEFT_ITEMS = changing("AcceptTheftItems", lambda: admin.AcceptTheftItemsResponse)
+_PERMIT_BULK_CHANGE = changing("PermitBulkChange", lambda: admin.PermitBulkChangeResponse)
+_REPLACE_ROOT_KEY = changing("ReplaceRootKey", lambda: admin.ReplaceRootKeyResponse)
+_ROTATE_EXPOSED_KEY = changing("RotateExposedKey", lambda: admin.RotateExposedKeyResponse, "key_id")
+_DISABLE_EXPOSED_MATERIAL = changing("DisableExposedMaterial", lambda: admin.DisableExposedMaterialResponse, "key_id")
+_ENABLE_EXPOSED_MATERIAL = changing("EnableExposedMaterial", lambda: admin.EnableExposedMaterialResponse, "key_id")
+_DESCRIBE_THEFT = reading("DescribeTheft", lambda: admin.DescribeTheftResponse)
+_LIST_THEFT_ITEMS = reading("ListTheftItems", lambda: admin.ListTheftItemsResponse)
+_LIST_OWN_THEFT_ITEMS = reading("ListOwnTheftItems", lambda: admin.ListOwnTheftItemsResponse)
+_REPLAY_REVOCATION = changing("ReplayRevocation", lambda: admin.ReplayRevocationResponse)
 
 
 class Operations(Calls):
@@ -1124,6 +1156,36 @@ class Operations(Calls):
         )
         return await self._call(_REVOKE_GRANTS_MADE_BY, request, timeout)
 
+    async def disable_key_material(
+        self, *, key_id: str, key_material_id: str, accept_recent_use: bool | None = None, timeout: float | None = None
+    ) -> key_materials.DisableKeyMaterialResponse:
+        """Disables a material other than the key's current one. On return, no node of the region decrypts with it."""
+        request = key_materials.DisableKeyMaterialRequest(
+            key_id=key_id, key_material_id=key_material_id, accept_recent_use=accept_recent_use
+        )
+        return await self._call(_DISABLE_KEY_MATERIAL, request, timeout)
+
+    async def enable_key_material(
+        self, *, key_id: str, key_material_id: str, timeout: float | None = None
+    ) -> key_materials.EnableKeyMaterialResponse:
+        """Enables a disabled material, whoever has disabled it."""
+        request = key_materials.EnableKeyMaterialRequest(key_id=key_id, key_material_id=key_material_id)
+        return await self._call(_ENABLE_KEY_MATERIAL, request, timeout)
+
+    async def list_key_materials(
+        self, *, key_id: str, timeout: float | None = None
+    ) -> key_materials.ListKeyMaterialsResponse:
+        """Lists a symmetric encryption key's materials, with their last uses and whether they are disabled."""
+        request = key_materials.ListKeyMaterialsRequest(key_id=key_id)
+        return await self._call(_LIST_KEY_MATERIALS, request, timeout)
+
+    async def abandon_key_store(
+        self, *, account: str, custom_key_store_id: str, timeout: float | None = None
+    ) -> admin.AbandonKeyStoreResponse:
+        """Gives up an erased account's custom key store, whose HSMs haven't confirmed the deletion of its keys."""
+        request = admin.AbandonKeyStoreRequest(account=account, custom_key_store_id=custom_key_store_id)
+        return await self._call(_ABANDON_KEY_STORE, request, timeout)
+
     async def register_hsm_cluster(
         self,
         *,
@@ -1372,6 +1434,7 @@ class Operations(Calls):
         session_policy: str | None = None,
         session_policy_arns: Sequence[str] | None = None,
         session_tags: dict[str, str] | None = None,
+        certificate: str | None = None,
         timeout: float | None = None,
     ) -> access.SimulateAccessResponse:
         """Reports whether a user, role or account may perform an action, and which statement or grant decides."""
@@ -1385,6 +1448,7 @@ class Operations(Calls):
             session_policy=session_policy,
             session_policy_arns=members(session_policy_arns),
             session_tags=session_tags,
+            certificate=certificate,
         )
         return await self._call(_SIMULATE_ACCESS, request, timeout)
 
@@ -1428,6 +1492,7 @@ class Operations(Calls):
         group_by_role: bool | None = None,
         no_summaries: bool | None = None,
         in_all_accounts: bool | None = None,
+        key_material_id: str | None = None,
         timeout: float | None = None,
     ) -> trail.LookupEventsResponse:
         """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
@@ -1455,6 +1520,7 @@ class Operations(Calls):
             group_by_role=group_by_role,
             no_summaries=no_summaries,
             in_all_accounts=in_all_accounts,
+            key_material_id=key_material_id,
         )
         return await self._call(_LOOKUP_EVENTS, request, timeout)
 
@@ -1468,6 +1534,7 @@ class Operations(Calls):
         only_month: bool | None = None,
         is_cached: bool | None = None,
         by_owner: bool | None = None,
+        only_complete: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
         """Reports the account's monthly usage, costs and `omissions` (paginated). Poll while `status.is_running`."""
@@ -1479,6 +1546,7 @@ class Operations(Calls):
             only_month=only_month,
             is_cached=is_cached,
             by_owner=by_owner,
+            only_complete=only_complete,
         )
         return await self._call(_GET_USAGE, request, timeout)
 
@@ -1552,11 +1620,20 @@ class Operations(Calls):
         return await self._call(_TRANSFER_LEADERSHIP, request, timeout)
 
     async def create_access_key(
-        self, *, account: str, operator: bool | None = None, claim: bytes | None = None, timeout: float | None = None
+        self,
+        *,
+        account: str,
+        operator: bool | None = None,
+        claim: bytes | None = None,
+        name: str | None = None,
+        timeout: float | None = None,
     ) -> admin.CreateAccessKeyResponse:
         """Creates an access key for an account. Its secret is shown only once."""
         request = admin.CreateAccessKeyRequest(
-            account=account, operator=operator, claim=self._claim() if claim is None else binary("claim", claim)
+            account=account,
+            operator=operator,
+            claim=self._claim() if claim is None else binary("claim", claim),
+            name=name,
         )
         return await self._call(_CREATE_ACCESS_KEY, request, timeout)
 
@@ -1567,6 +1644,8 @@ class Operations(Calls):
         scope: str,
         accounts_max: int | None = None,
         claim: bytes | None = None,
+        name: str | None = None,
+        valid_seconds: int | None = None,
         timeout: float | None = None,
     ) -> admin.CreateScopedAccessKeyResponse:
         """Creates an operator's access key with the scope `read`, `backup`, `daily`, `accounts` or `audit`."""
@@ -1575,6 +1654,8 @@ class Operations(Calls):
             scope=scope,
             accounts_max=accounts_max,
             claim=self._claim() if claim is None else binary("claim", claim),
+            name=name,
+            valid_seconds=valid_seconds,
         )
         return await self._call(_CREATE_SCOPED_ACCESS_KEY, request, timeout)
 
@@ -1668,6 +1749,13 @@ class Operations(Calls):
         request = admin.ListAccountDependentsRequest(account=account, marker=binary("marker", marker))
         return await self._call(_LIST_ACCOUNT_DEPENDENTS, request, timeout)
 
+    async def sign_account_statement(
+        self, *, account: str, files_sha256: str | None = None, timeout: float | None = None
+    ) -> admin.SignAccountStatementResponse:
+        """Signs an account's state, its newest audit digest and the evidence of its erasure, for an export."""
+        request = admin.SignAccountStatementRequest(account=account, files_sha256=files_sha256)
+        return await self._call(_SIGN_ACCOUNT_STATEMENT, request, timeout)
+
     async def suspend_account(self, *, account: str, timeout: float | None = None) -> admin.SuspendAccountResponse:
         """Stops an account's calls, and all use of its keys in this region. On return, every node enforces that."""
         request = admin.SuspendAccountRequest(account=account)
@@ -1692,6 +1780,13 @@ class Operations(Calls):
         request = admin.GetGuardrailRequest()
         return await self._call(_GET_GUARDRAIL, request, timeout)
 
+    async def preview_guardrail(
+        self, *, policy: str, marker: bytes | None = None, timeout: float | None = None
+    ) -> admin.PreviewGuardrailResponse:
+        """Lists the access that a new guardrail would end, in all accounts (paginated)."""
+        request = admin.PreviewGuardrailRequest(policy=policy, marker=binary("marker", marker))
+        return await self._call(_PREVIEW_GUARDRAIL, request, timeout)
+
     async def set_guardrail(self, *, policy: str, timeout: float | None = None) -> admin.SetGuardrailResponse:
         """Replaces or removes the policy of Deny statements that applies to all accounts."""
         request = admin.SetGuardrailRequest(policy=policy)
@@ -1701,6 +1796,94 @@ class Operations(Calls):
         """Gives a key of any account the default policy, so that its account can manage it again."""
         request = admin.ResetKeyPolicyRequest(key_id=key_id)
         return await self._call(_RESET_KEY_POLICY, request, timeout)
+
+    async def list_former_places(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListFormerPlacesResponse:
+        """Lists the former nodes, archives and key stores, which may still have deleted keys (paginated)."""
+        request = admin.ListFormerPlacesRequest(limit=limit, marker=marker)
+        return await self._call(_LIST_FORMER_PLACES, request, timeout)
+
+    async def confirm_wipe(self, *, name: str, timeout: float | None = None) -> admin.ConfirmWipeResponse:
+        """Attests that a former node, archive or key store was wiped, for the evidence of accounts' erasures."""
+        request = admin.ConfirmWipeRequest(name=name)
+        return await self._call(_CONFIRM_WIPE, request, timeout)
+
+    async def bind_operator(
+        self,
+        *,
+        name: str,
+        issuer: str,
+        audience: str,
+        claim_name: str,
+        claim_value: str,
+        scope: str,
+        account: str | None = None,
+        accounts_max: int | None = None,
+        timeout: float | None = None,
+    ) -> admin.BindOperatorResponse:
+        """Gives an operator's scope to everybody whose identity token has a claim, such as a group."""
+        request = admin.BindOperatorRequest(
+            name=name,
+            issuer=issuer,
+            audience=audience,
+            claim_name=claim_name,
+            claim_value=claim_value,
+            scope=scope,
+            account=account,
+            accounts_max=accounts_max,
+        )
+        return await self._call(_BIND_OPERATOR, request, timeout)
+
+    async def unbind_operator(self, *, name: str, timeout: float | None = None) -> admin.UnbindOperatorResponse:
+        """Removes a binding. On return, no node accepts its sessions."""
+        request = admin.UnbindOperatorRequest(name=name)
+        return await self._call(_UNBIND_OPERATOR, request, timeout)
+
+    async def revoke_person(
+        self, *, issuer: str, subject: str, timeout: float | None = None
+    ) -> admin.RevokePersonResponse:
+        """Ends a person's sessions as an operator and in all roles, and refuses their later logins."""
+        request = admin.RevokePersonRequest(issuer=issuer, subject=subject)
+        return await self._call(_REVOKE_PERSON, request, timeout)
+
+    async def reinstate_person(
+        self, *, issuer: str, subject: str, timeout: float | None = None
+    ) -> admin.ReinstatePersonResponse:
+        """Lets a revoked person sign on again."""
+        request = admin.ReinstatePersonRequest(issuer=issuer, subject=subject)
+        return await self._call(_REINSTATE_PERSON, request, timeout)
+
+    async def list_operator_bindings(self, *, timeout: float | None = None) -> admin.ListOperatorBindingsResponse:
+        """Lists the region's bindings."""
+        request = admin.ListOperatorBindingsRequest()
+        return await self._call(_LIST_OPERATOR_BINDINGS, request, timeout)
+
+    async def list_people(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListPeopleResponse:
+        """Lists the people who have signed on as operators, and those who are revoked (paginated)."""
+        request = admin.ListPeopleRequest(limit=limit, marker=marker)
+        return await self._call(_LIST_PEOPLE, request, timeout)
+
+    async def start_operator_session(
+        self,
+        *,
+        web_identity_token: str,
+        scope: str | None = None,
+        login_secret: bytes | None = None,
+        timeout: float | None = None,
+    ) -> admin.StartOperatorSessionResponse:
+        """Returns temporary credentials with an operator's scope, for an identity token that a binding admits."""
+        request = admin.StartOperatorSessionRequest(
+            web_identity_token=web_identity_token, scope=scope, login_secret=binary("login_secret", login_secret)
+        )
+        return await self._call(_START_OPERATOR_SESSION, request, timeout)
+
+    async def end_session(self, *, timeout: float | None = None) -> admin.EndSessionResponse:
+        """Revokes the caller's own session, and those chained from it. For an operator, it ends the whole login."""
+        request = admin.EndSessionRequest()
+        return await self._call(_END_SESSION, request, timeout)
 
     async def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
         """Returns an account's name, state, usage and quota, and the evidence of its erasure."""
@@ -1714,13 +1897,25 @@ class Operations(Calls):
         keys_max: int | None = None,
         aliases_max: int | None = None,
         bytes_max: int | None = None,
+        calls_per_second: int | None = None,
         timeout: float | None = None,
     ) -> admin.SetAccountQuotaResponse:
-        """Changes an account's quota of keys, aliases and bytes."""
+        """Changes an account's quota of keys, aliases and bytes, or its rate limit."""
         request = admin.SetAccountQuotaRequest(
-            account=account, keys_max=keys_max, aliases_max=aliases_max, bytes_max=bytes_max
+            account=account,
+            keys_max=keys_max,
+            aliases_max=aliases_max,
+            bytes_max=bytes_max,
+            calls_per_second=calls_per_second,
         )
         return await self._call(_SET_ACCOUNT_QUOTA, request, timeout)
+
+    async def set_default_rate_limit(
+        self, *, calls_per_second: int, timeout: float | None = None
+    ) -> admin.SetDefaultRateLimitResponse:
+        """Limits the use of each account's keys, unless the account has a rate limit of its own."""
+        request = admin.SetDefaultRateLimitRequest(calls_per_second=calls_per_second)
+        return await self._call(_SET_DEFAULT_RATE_LIMIT, request, timeout)
 
     async def describe_time(
         self, *, marker: bytes | None = None, timeout: float | None = None
@@ -1851,6 +2046,13 @@ class Operations(Calls):
         request = admin.DeletePublicAddressRequest()
         return await self._call(_DELETE_PUBLIC_ADDRESS, request, timeout)
 
+    async def simulate_requests(
+        self, *, operations: Sequence[str], requests: Sequence[bytes], timeout: float | None = None
+    ) -> dry_runs.SimulateRequestsResponse:
+        """Executes requests on a copy of the state, and reports the result. Each needs its own permission."""
+        request = dry_runs.SimulateRequestsRequest(operations=listed(operations), requests=listed(requests))
+        return await self._call(_SIMULATE_REQUESTS, request, timeout)
+
     async def describe_restore(self, *, timeout: float | None = None) -> admin.DescribeRestoreResponse:
         """Returns the times of an unconfirmed restore and of its backup."""
         request = admin.DescribeRestoreRequest()
@@ -1879,6 +2081,112 @@ class Operations(Calls):
         """Describes the region's domain keys and CAs, and any rotation in progress."""
         request = admin.DescribeRotationRequest()
         return await self._call(_DESCRIBE_ROTATION, request, timeout)
+
+    async def declare_theft(self, *, timeout: float | None = None) -> admin.DeclareTheftResponse:
+        """Records that all secrets are exposed, and starts replacing the domain key and the CAs."""
+        request = admin.DeclareTheftRequest()
+        return await self._call(_DECLARE_THEFT, request, timeout)
+
+    async def lock_out(self, *, timeout: float | None = None) -> admin.LockOutResponse:
+        """Ends all sessions and join tokens, and all access keys but the caller's. On return, no node accepts them."""
+        request = admin.LockOutRequest()
+        return await self._call(_LOCK_OUT, request, timeout)
+
+    async def contain_theft(self, *, review: str, timeout: float | None = None) -> admin.ContainTheftResponse:
+        """Records that the thief can't obtain new key material any more, or says why they could."""
+        request = admin.ContainTheftRequest(review=review)
+        return await self._call(_CONTAIN_THEFT, request, timeout)
+
+    async def accept_theft_items(
+        self, *, kinds: Sequence[str], subjects: Sequence[str] | None = None, timeout: float | None = None
+    ) -> admin.AcceptTheftItemsResponse:
+        """Accepts the risk of items that the latest theft has left."""
+        request = admin.AcceptTheftItemsRequest(kinds=listed(kinds), subjects=members(subjects))
+        return await self._call(_ACCEPT_THEFT_ITEMS, request, timeout)
+
+    async def permit_bulk_change(
+        self,
+        *,
+        change: str,
+        accounts: Sequence[str] | None = None,
+        includes_recently_used: bool | None = None,
+        claim: bytes | None = None,
+        timeout: float | None = None,
+    ) -> admin.PermitBulkChangeResponse:
+        """Lets the caller replace roots' keys, or disable or enable exposed material, in many accounts."""
+        request = admin.PermitBulkChangeRequest(
+            change=change,
+            accounts=members(accounts),
+            includes_recently_used=includes_recently_used,
+            claim=self._claim() if claim is None else binary("claim", claim),
+        )
+        return await self._call(_PERMIT_BULK_CHANGE, request, timeout)
+
+    async def replace_root_key(
+        self, *, account: str, claim: bytes | None = None, timeout: float | None = None
+    ) -> admin.ReplaceRootKeyResponse:
+        """Creates an access key for a root that has lost its own in a lock-out. It needs a permit."""
+        request = admin.ReplaceRootKeyRequest(
+            account=account, claim=self._claim() if claim is None else binary("claim", claim)
+        )
+        return await self._call(_REPLACE_ROOT_KEY, request, timeout)
+
+    async def rotate_exposed_key(self, *, key_id: str, timeout: float | None = None) -> admin.RotateExposedKeyResponse:
+        """Rotates a key of any account whose current material is exposed, once the theft is contained."""
+        request = admin.RotateExposedKeyRequest(key_id=key_id)
+        return await self._call(_ROTATE_EXPOSED_KEY, request, timeout)
+
+    async def disable_exposed_material(
+        self, *, key_id: str, claim: bytes | None = None, timeout: float | None = None
+    ) -> admin.DisableExposedMaterialResponse:
+        """Disables a key's exposed material, except the current one. It needs a permit."""
+        request = admin.DisableExposedMaterialRequest(
+            key_id=key_id, claim=self._claim() if claim is None else binary("claim", claim)
+        )
+        return await self._call(_DISABLE_EXPOSED_MATERIAL, request, timeout)
+
+    async def enable_exposed_material(
+        self, *, key_id: str, claim: bytes | None = None, timeout: float | None = None
+    ) -> admin.EnableExposedMaterialResponse:
+        """Enables a key's material that an operator has disabled. It needs a permit."""
+        request = admin.EnableExposedMaterialRequest(
+            key_id=key_id, claim=self._claim() if claim is None else binary("claim", claim)
+        )
+        return await self._call(_ENABLE_EXPOSED_MATERIAL, request, timeout)
+
+    async def describe_theft(self, *, timeout: float | None = None) -> admin.DescribeTheftResponse:
+        """Describes the latest theft."""
+        request = admin.DescribeTheftRequest()
+        return await self._call(_DESCRIBE_THEFT, request, timeout)
+
+    async def list_theft_items(
+        self,
+        *,
+        account: str | None = None,
+        kinds: Sequence[str] | None = None,
+        includes_done: bool | None = None,
+        marker: bytes | None = None,
+        timeout: float | None = None,
+    ) -> admin.ListTheftItemsResponse:
+        """Lists the work that the latest theft has left, in all accounts (paginated)."""
+        request = admin.ListTheftItemsRequest(
+            account=account, kinds=members(kinds), includes_done=includes_done, marker=binary("marker", marker)
+        )
+        return await self._call(_LIST_THEFT_ITEMS, request, timeout)
+
+    async def list_own_theft_items(
+        self,
+        *,
+        kinds: Sequence[str] | None = None,
+        includes_done: bool | None = None,
+        marker: bytes | None = None,
+        timeout: float | None = None,
+    ) -> admin.ListOwnTheftItemsResponse:
+        """Lists the work that the latest theft has left in the caller's account (paginated)."""
+        request = admin.ListOwnTheftItemsRequest(
+            kinds=members(kinds), includes_done=includes_done, marker=binary("marker", marker)
+        )
+        return await self._call(_LIST_OWN_THEFT_ITEMS, request, timeout)
 
     async def replay_revocation(
         self,

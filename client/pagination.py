@@ -1,7 +1,7 @@
 """Iterates over the pages of a list operation, for `paginate` of both clients."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Final
+from typing import Final, override
 
 _CURSORS: Final = {
     "next_marker": "marker",
@@ -19,6 +19,7 @@ class AsyncPages[R](AsyncIterator[R]):
         self._fetch = fetch
         self._cursor: dict[str, str] | None = {}
 
+    @override
     async def __anext__(self) -> R:
         if self._cursor is None:
             raise StopAsyncIteration

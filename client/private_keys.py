@@ -6,7 +6,7 @@ module reads the private attributes that its own backend reads.
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final, NoReturn, Self
+from typing import Final, NoReturn, Self, override
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
@@ -60,6 +60,7 @@ class _KmsKey[Public]:
     def private_numbers(self) -> NoReturn:
         self._refuse_export()
 
+    @override
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"{self.arn} can't be pickled: pass its ARN, and call load_private_key in the other process")
 
@@ -69,6 +70,7 @@ class _KmsKey[Public]:
     def __deepcopy__(self, memo: object) -> Self:
         return self
 
+    @override
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.arn})"
 
@@ -118,9 +120,11 @@ class KmsRSAPrivateKey(_KmsKey[rsa.RSAPublicKey], rsa.RSAPrivateKey):
     """An `RSAPrivateKey` that signs with PKCS #1 v1.5 or PSS, or decrypts with OAEP. `arn` names its KMS key."""
 
     @property
+    @override
     def key_size(self) -> int:
         return self._public_key.key_size
 
+    @override
     def sign(
         self, data: Buffer, padding: AsymmetricPadding, algorithm: Prehashed | hashes.HashAlgorithm | NoDigestInfo
     ) -> bytes:
@@ -138,6 +142,7 @@ class KmsRSAPrivateKey(_KmsKey[rsa.RSAPublicKey], rsa.RSAPrivateKey):
                 )
         return self._sign_hashed(data, "RSASSA_PSS", algorithm)
 
+    @override
     def decrypt(self, ciphertext: bytes, padding: AsymmetricPadding) -> bytes:
         self._require_usage(ENCRYPT_DECRYPT, "decrypt")
         if not isinstance(padding, OAEP):
@@ -167,13 +172,16 @@ class KmsEllipticCurvePrivateKey(_KmsKey[ec.EllipticCurvePublicKey], ec.Elliptic
     """An `EllipticCurvePrivateKey` that signs with ECDSA, or derives secrets with ECDH. `arn` names its KMS key."""
 
     @property
+    @override
     def curve(self) -> ec.EllipticCurve:
         return self._public_key.curve
 
     @property
+    @override
     def key_size(self) -> int:
         return self._public_key.key_size
 
+    @override
     def sign(self, data: Buffer, signature_algorithm: ec.EllipticCurveSignatureAlgorithm) -> bytes:
         self._require_usage(SIGN_VERIFY, "sign")
         if not isinstance(signature_algorithm, ec.ECDSA):
@@ -182,6 +190,7 @@ class KmsEllipticCurvePrivateKey(_KmsKey[ec.EllipticCurvePublicKey], ec.Elliptic
             raise UnsupportedAlgorithm("a KMS key doesn't support deterministic ECDSA (RFC 6979)")
         return self._sign_hashed(data, "ECDSA", signature_algorithm.algorithm)
 
+    @override
     def exchange(self, algorithm: ec.ECDH, peer_public_key: ec.EllipticCurvePublicKey) -> bytes:
         self._require_usage(KEY_AGREEMENT, "exchange")
         _check_exchange(algorithm, peer_public_key, self.curve)
@@ -198,6 +207,7 @@ class KmsEllipticCurvePrivateKey(_KmsKey[ec.EllipticCurvePublicKey], ec.Elliptic
 class KmsEd25519PrivateKey(_KmsKey[ed25519.Ed25519PublicKey], ed25519.Ed25519PrivateKey):
     """An `Ed25519PrivateKey` that signs messages of 1 to 4,096 bytes. `arn` names its KMS key."""
 
+    @override
     def sign(self, data: Buffer) -> bytes:
         message = _view(data, "data")
         if not 0 < message.nbytes <= MESSAGE_BYTES_MAX:

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from functools import wraps
 from traceback import clear_frames
+from typing import override
 
 
 class SecretBytes(bytes):
@@ -10,6 +11,7 @@ class SecretBytes(bytes):
 
     __slots__ = ()
 
+    @override
     def __repr__(self) -> str:
         return "<secret>"
 
@@ -21,6 +23,7 @@ class SecretText(str):
 
     __slots__ = ()
 
+    @override
     def __repr__(self) -> str:
         return "<secret>"
 

@@ -7,7 +7,8 @@ accepts only its own ARNs, so code that stores an ARN passes it through `related
 import re
 from typing import Final
 
-_PREFIX: Final = "mrk-"
+from keycluster.cluster.wire.key_ids import MULTI_REGION_PREFIX, is_multi_region
+
 _ARN: Final = re.compile(r"(?P<head>arn:[^:]+:kms:)(?P<region>[^:]+)(?P<tail>:[^:]+:(?P<resource>key/[^:]+|alias/.+))")
 _BLOB_START: Final = b"\x01\x01\x01"  # Version, suite and kind of key id (docs/internals/formats.md, "Blob").
 _BLOB_ID_END: Final = len(_BLOB_START) + 16
@@ -20,14 +21,14 @@ def is_alias(key: str) -> bool:
 def multi_region_id(key: str) -> str | None:
     """Returns the id of the multi-Region key that an id or ARN names, or None for other keys and for aliases."""
     key_id = _resource(key).removeprefix("key/")
-    return key_id if key_id.startswith(_PREFIX) else None
+    return key_id if is_multi_region(key_id) else None
 
 
 def multi_region_id_in(blob: bytes) -> str | None:
     """Returns the unauthenticated id of the multi-Region key that a symmetric ciphertext names, if it names one."""
     if len(blob) < _BLOB_ID_END or blob[: len(_BLOB_START)] != _BLOB_START:
         return None
-    return _PREFIX + blob[len(_BLOB_START) : _BLOB_ID_END].hex()
+    return MULTI_REGION_PREFIX + blob[len(_BLOB_START) : _BLOB_ID_END].hex()
 
 
 def region_of(key: str) -> str | None:

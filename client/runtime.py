@@ -9,12 +9,13 @@ import asyncio
 import contextvars
 import signal
 import sys
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, Protocol
 
 import anyio
 from anyio.abc import TaskGroup
+from msgspec import Struct
 
 TaskFunction = Callable[[], Coroutine[Any, Any, None]]
 
@@ -29,13 +30,37 @@ class Event(Protocol):
     async def wait(self) -> object: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Runtime:
+class Waiter(Protocol):
+    """An event that only one task awaits, and only once."""
+
+    def set(self) -> object: ...
+
+    def wait(self) -> Awaitable[object]: ...
+
+
+class _FutureWaiter:
+    """Saves the queue of futures that `asyncio.Event` keeps, and its search for the running loop."""
+
+    __slots__ = ("_future",)
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._future: asyncio.Future[None] = loop.create_future()
+
+    def set(self) -> None:
+        if not self._future.done():  # Cancelling the task cancels its future.
+            self._future.set_result(None)
+
+    def wait(self) -> Awaitable[object]:
+        return self._future
+
+
+class Runtime(Struct, frozen=True):
     """The event loop on which the client was opened."""
 
     now: Callable[[], float]
     """Seconds on the loop's clock, which anyio's deadlines use too."""
     new_event: Callable[[], Event]
+    new_waiter: Callable[[], Waiter]
     is_current: Callable[[], bool]
     """Whether the caller runs on this event loop."""
     spawn: Callable[[TaskFunction, Callable[[], None]], object]
@@ -75,7 +100,7 @@ def _trio_runtime(trio: Any) -> Runtime:
 
         return trio.lowlevel.spawn_system_task(client_tasks, context=contextvars.copy_context())
 
-    return Runtime(trio.current_time, trio.Event, is_current, spawn)
+    return Runtime(trio.current_time, trio.Event, trio.Event, is_current, spawn)
 
 
 def _asyncio_runtime(loop: asyncio.AbstractEventLoop) -> Runtime:
@@ -90,7 +115,7 @@ def _asyncio_runtime(loop: asyncio.AbstractEventLoop) -> Runtime:
         spawned.add_done_callback(lambda _: on_done())  # Also if it is cancelled before its first step.
         return spawned
 
-    return Runtime(loop.time, asyncio.Event, is_current, spawn)
+    return Runtime(loop.time, asyncio.Event, partial(_FutureWaiter, loop), is_current, spawn)
 
 
 class BackgroundTasks:

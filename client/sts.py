@@ -7,12 +7,14 @@ Fields and limits: cluster/wire/sts.py.
 from collections.abc import Sequence
 
 from keycluster.client.calls import ServiceCalls, changing, members, reading
-from keycluster.cluster.wire import sts as wire
+lazy from keycluster.cluster.wire import sts as wire
 
-_GET_CALLER_IDENTITY = reading("sts:GetCallerIdentity", wire.GetCallerIdentityResponse)
-_ASSUME_ROLE = changing("sts:AssumeRole", wire.AssumeRoleResponse)
-_ASSUME_ROLE_WITH_WEB_IDENTITY = changing("sts:AssumeRoleWithWebIdentity", wire.AssumeRoleWithWebIdentityResponse)
-_GET_SESSION_TOKEN = changing("sts:GetSessionToken", wire.GetSessionTokenResponse)
+_GET_CALLER_IDENTITY = reading("sts:GetCallerIdentity", lambda: wire.GetCallerIdentityResponse)
+_ASSUME_ROLE = changing("sts:AssumeRole", lambda: wire.AssumeRoleResponse)
+_ASSUME_ROLE_WITH_WEB_IDENTITY = changing(
+    "sts:AssumeRoleWithWebIdentity", lambda: wire.AssumeRoleWithWebIdentityResponse
+)
+_GET_SESSION_TOKEN = changing("sts:GetSessionToken", lambda: wire.GetSessionTokenResponse)
 
 
 class StsOperations(ServiceCalls):

@@ -19,6 +19,7 @@ from keycluster.client.sync_operations import (
     SyncEnvelopeMethods,
     SyncIamOperations,
     SyncOperations,
+    SyncRolesAnywhereOperations,
     SyncStsOperations,
 )
 
@@ -30,6 +31,8 @@ class SyncRegionOperations(SyncOperations):
         super().__init__(runner, select)
         self.iam = SyncIamOperations(runner, lambda client: select(client).iam)
         """IAM operations: users, roles and their policies."""
+        self.rolesanywhere = SyncRolesAnywhereOperations(runner, lambda client: select(client).rolesanywhere)
+        """IAM Roles Anywhere's operations: trust anchors, profiles and CRLs."""
         self.sts = SyncStsOperations(runner, lambda client: select(client).sts)
         """STS operations: the caller's identity and temporary credentials."""
 
@@ -163,3 +166,11 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
             return client.statistics()
 
         return self._runner.run(read)
+
+    def evict_data_keys(self, key_id: str) -> int:
+        """Like `KeyClient.evict_data_keys`, for this process's cache."""
+
+        async def evict(client: KeyClient) -> int:
+            return client.evict_data_keys(key_id)
+
+        return self._runner.run(evict)

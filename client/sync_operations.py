@@ -9,8 +9,21 @@ from keycluster.client.envelope.format import FRAME_BYTES_DEFAULT, FRAME_BYTES_M
 from keycluster.client.envelope.results import EnvelopeResult, Progress
 from keycluster.client.iam import IamOperations
 from keycluster.client.operations import Operations
+from keycluster.client.rolesanywhere import RolesAnywhereOperations
 from keycluster.client.sts import StsOperations
-from keycluster.cluster.wire import access, admin, custody, hsm_clusters, iam, nodes, sts, trail
+from keycluster.cluster.wire import (
+    access,
+    admin,
+    custody,
+    dry_runs,
+    hsm_clusters,
+    iam,
+    key_materials,
+    nodes,
+    rolesanywhere,
+    sts,
+    trail,
+)
 from keycluster.cluster.wire import operations as wire
 
 
@@ -1102,6 +1115,43 @@ class SyncOperations(BlockingMethods[Operations]):
             timeout,
         )
 
+    def disable_key_material(
+        self, *, key_id: str, key_material_id: str, accept_recent_use: bool | None = None, timeout: float | None = None
+    ) -> key_materials.DisableKeyMaterialResponse:
+        """Disables a material other than the key's current one. On return, no node of the region decrypts with it."""
+        return self._run(
+            lambda client: client.disable_key_material(
+                key_id=key_id, key_material_id=key_material_id, accept_recent_use=accept_recent_use, timeout=timeout
+            ),
+            timeout,
+        )
+
+    def enable_key_material(
+        self, *, key_id: str, key_material_id: str, timeout: float | None = None
+    ) -> key_materials.EnableKeyMaterialResponse:
+        """Enables a disabled material, whoever has disabled it."""
+        return self._run(
+            lambda client: client.enable_key_material(key_id=key_id, key_material_id=key_material_id, timeout=timeout),
+            timeout,
+        )
+
+    def list_key_materials(
+        self, *, key_id: str, timeout: float | None = None
+    ) -> key_materials.ListKeyMaterialsResponse:
+        """Lists a symmetric encryption key's materials, with their last uses and whether they are disabled."""
+        return self._run(lambda client: client.list_key_materials(key_id=key_id, timeout=timeout), timeout)
+
+    def abandon_key_store(
+        self, *, account: str, custom_key_store_id: str, timeout: float | None = None
+    ) -> admin.AbandonKeyStoreResponse:
+        """Gives up an erased account's custom key store, whose HSMs haven't confirmed the deletion of its keys."""
+        return self._run(
+            lambda client: client.abandon_key_store(
+                account=account, custom_key_store_id=custom_key_store_id, timeout=timeout
+            ),
+            timeout,
+        )
+
     def register_hsm_cluster(
         self,
         *,
@@ -1375,6 +1425,7 @@ class SyncOperations(BlockingMethods[Operations]):
         session_policy: str | None = None,
         session_policy_arns: Sequence[str] | None = None,
         session_tags: dict[str, str] | None = None,
+        certificate: str | None = None,
         timeout: float | None = None,
     ) -> access.SimulateAccessResponse:
         """Reports whether a user, role or account may perform an action, and which statement or grant decides."""
@@ -1389,6 +1440,7 @@ class SyncOperations(BlockingMethods[Operations]):
                 session_policy=session_policy,
                 session_policy_arns=session_policy_arns,
                 session_tags=session_tags,
+                certificate=certificate,
                 timeout=timeout,
             ),
             timeout,
@@ -1435,6 +1487,7 @@ class SyncOperations(BlockingMethods[Operations]):
         group_by_role: bool | None = None,
         no_summaries: bool | None = None,
         in_all_accounts: bool | None = None,
+        key_material_id: str | None = None,
         timeout: float | None = None,
     ) -> trail.LookupEventsResponse:
         """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
@@ -1463,6 +1516,7 @@ class SyncOperations(BlockingMethods[Operations]):
                 group_by_role=group_by_role,
                 no_summaries=no_summaries,
                 in_all_accounts=in_all_accounts,
+                key_material_id=key_material_id,
                 timeout=timeout,
             ),
             timeout,
@@ -1478,6 +1532,7 @@ class SyncOperations(BlockingMethods[Operations]):
         only_month: bool | None = None,
         is_cached: bool | None = None,
         by_owner: bool | None = None,
+        only_complete: bool | None = None,
         timeout: float | None = None,
     ) -> trail.GetUsageResponse:
         """Reports the account's monthly usage, costs and `omissions` (paginated). Poll while `status.is_running`."""
@@ -1490,6 +1545,7 @@ class SyncOperations(BlockingMethods[Operations]):
                 only_month=only_month,
                 is_cached=is_cached,
                 by_owner=by_owner,
+                only_complete=only_complete,
                 timeout=timeout,
             ),
             timeout,
@@ -1552,11 +1608,19 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(lambda client: client.transfer_leadership(node_id=node_id, timeout=timeout), timeout)
 
     def create_access_key(
-        self, *, account: str, operator: bool | None = None, claim: bytes | None = None, timeout: float | None = None
+        self,
+        *,
+        account: str,
+        operator: bool | None = None,
+        claim: bytes | None = None,
+        name: str | None = None,
+        timeout: float | None = None,
     ) -> admin.CreateAccessKeyResponse:
         """Creates an access key for an account. Its secret is shown only once."""
         return self._run(
-            lambda client: client.create_access_key(account=account, operator=operator, claim=claim, timeout=timeout),
+            lambda client: client.create_access_key(
+                account=account, operator=operator, claim=claim, name=name, timeout=timeout
+            ),
             timeout,
         )
 
@@ -1567,12 +1631,20 @@ class SyncOperations(BlockingMethods[Operations]):
         scope: str,
         accounts_max: int | None = None,
         claim: bytes | None = None,
+        name: str | None = None,
+        valid_seconds: int | None = None,
         timeout: float | None = None,
     ) -> admin.CreateScopedAccessKeyResponse:
         """Creates an operator's access key with the scope `read`, `backup`, `daily`, `accounts` or `audit`."""
         return self._run(
             lambda client: client.create_scoped_access_key(
-                account=account, scope=scope, accounts_max=accounts_max, claim=claim, timeout=timeout
+                account=account,
+                scope=scope,
+                accounts_max=accounts_max,
+                claim=claim,
+                name=name,
+                valid_seconds=valid_seconds,
+                timeout=timeout,
             ),
             timeout,
         )
@@ -1678,6 +1750,15 @@ class SyncOperations(BlockingMethods[Operations]):
             lambda client: client.list_account_dependents(account=account, marker=marker, timeout=timeout), timeout
         )
 
+    def sign_account_statement(
+        self, *, account: str, files_sha256: str | None = None, timeout: float | None = None
+    ) -> admin.SignAccountStatementResponse:
+        """Signs an account's state, its newest audit digest and the evidence of its erasure, for an export."""
+        return self._run(
+            lambda client: client.sign_account_statement(account=account, files_sha256=files_sha256, timeout=timeout),
+            timeout,
+        )
+
     def suspend_account(self, *, account: str, timeout: float | None = None) -> admin.SuspendAccountResponse:
         """Stops an account's calls, and all use of its keys in this region. On return, every node enforces that."""
         return self._run(lambda client: client.suspend_account(account=account, timeout=timeout), timeout)
@@ -1701,6 +1782,14 @@ class SyncOperations(BlockingMethods[Operations]):
         """Returns the region's guardrail."""
         return self._run(lambda client: client.get_guardrail(timeout=timeout), timeout)
 
+    def preview_guardrail(
+        self, *, policy: str, marker: bytes | None = None, timeout: float | None = None
+    ) -> admin.PreviewGuardrailResponse:
+        """Lists the access that a new guardrail would end, in all accounts (paginated)."""
+        return self._run(
+            lambda client: client.preview_guardrail(policy=policy, marker=marker, timeout=timeout), timeout
+        )
+
     def set_guardrail(self, *, policy: str, timeout: float | None = None) -> admin.SetGuardrailResponse:
         """Replaces or removes the policy of Deny statements that applies to all accounts."""
         return self._run(lambda client: client.set_guardrail(policy=policy, timeout=timeout), timeout)
@@ -1708,6 +1797,91 @@ class SyncOperations(BlockingMethods[Operations]):
     def reset_key_policy(self, *, key_id: str, timeout: float | None = None) -> admin.ResetKeyPolicyResponse:
         """Gives a key of any account the default policy, so that its account can manage it again."""
         return self._run(lambda client: client.reset_key_policy(key_id=key_id, timeout=timeout), timeout)
+
+    def list_former_places(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListFormerPlacesResponse:
+        """Lists the former nodes, archives and key stores, which may still have deleted keys (paginated)."""
+        return self._run(lambda client: client.list_former_places(limit=limit, marker=marker, timeout=timeout), timeout)
+
+    def confirm_wipe(self, *, name: str, timeout: float | None = None) -> admin.ConfirmWipeResponse:
+        """Attests that a former node, archive or key store was wiped, for the evidence of accounts' erasures."""
+        return self._run(lambda client: client.confirm_wipe(name=name, timeout=timeout), timeout)
+
+    def bind_operator(
+        self,
+        *,
+        name: str,
+        issuer: str,
+        audience: str,
+        claim_name: str,
+        claim_value: str,
+        scope: str,
+        account: str | None = None,
+        accounts_max: int | None = None,
+        timeout: float | None = None,
+    ) -> admin.BindOperatorResponse:
+        """Gives an operator's scope to everybody whose identity token has a claim, such as a group."""
+        return self._run(
+            lambda client: client.bind_operator(
+                name=name,
+                issuer=issuer,
+                audience=audience,
+                claim_name=claim_name,
+                claim_value=claim_value,
+                scope=scope,
+                account=account,
+                accounts_max=accounts_max,
+                timeout=timeout,
+            ),
+            timeout,
+        )
+
+    def unbind_operator(self, *, name: str, timeout: float | None = None) -> admin.UnbindOperatorResponse:
+        """Removes a binding. On return, no node accepts its sessions."""
+        return self._run(lambda client: client.unbind_operator(name=name, timeout=timeout), timeout)
+
+    def revoke_person(self, *, issuer: str, subject: str, timeout: float | None = None) -> admin.RevokePersonResponse:
+        """Ends a person's sessions as an operator and in all roles, and refuses their later logins."""
+        return self._run(lambda client: client.revoke_person(issuer=issuer, subject=subject, timeout=timeout), timeout)
+
+    def reinstate_person(
+        self, *, issuer: str, subject: str, timeout: float | None = None
+    ) -> admin.ReinstatePersonResponse:
+        """Lets a revoked person sign on again."""
+        return self._run(
+            lambda client: client.reinstate_person(issuer=issuer, subject=subject, timeout=timeout), timeout
+        )
+
+    def list_operator_bindings(self, *, timeout: float | None = None) -> admin.ListOperatorBindingsResponse:
+        """Lists the region's bindings."""
+        return self._run(lambda client: client.list_operator_bindings(timeout=timeout), timeout)
+
+    def list_people(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListPeopleResponse:
+        """Lists the people who have signed on as operators, and those who are revoked (paginated)."""
+        return self._run(lambda client: client.list_people(limit=limit, marker=marker, timeout=timeout), timeout)
+
+    def start_operator_session(
+        self,
+        *,
+        web_identity_token: str,
+        scope: str | None = None,
+        login_secret: bytes | None = None,
+        timeout: float | None = None,
+    ) -> admin.StartOperatorSessionResponse:
+        """Returns temporary credentials with an operator's scope, for an identity token that a binding admits."""
+        return self._run(
+            lambda client: client.start_operator_session(
+                web_identity_token=web_identity_token, scope=scope, login_secret=login_secret, timeout=timeout
+            ),
+            timeout,
+        )
+
+    def end_session(self, *, timeout: float | None = None) -> admin.EndSessionResponse:
+        """Revokes the caller's own session, and those chained from it. For an operator, it ends the whole login."""
+        return self._run(lambda client: client.end_session(timeout=timeout), timeout)
 
     def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
         """Returns an account's name, state, usage and quota, and the evidence of its erasure."""
@@ -1720,14 +1894,28 @@ class SyncOperations(BlockingMethods[Operations]):
         keys_max: int | None = None,
         aliases_max: int | None = None,
         bytes_max: int | None = None,
+        calls_per_second: int | None = None,
         timeout: float | None = None,
     ) -> admin.SetAccountQuotaResponse:
-        """Changes an account's quota of keys, aliases and bytes."""
+        """Changes an account's quota of keys, aliases and bytes, or its rate limit."""
         return self._run(
             lambda client: client.set_account_quota(
-                account=account, keys_max=keys_max, aliases_max=aliases_max, bytes_max=bytes_max, timeout=timeout
+                account=account,
+                keys_max=keys_max,
+                aliases_max=aliases_max,
+                bytes_max=bytes_max,
+                calls_per_second=calls_per_second,
+                timeout=timeout,
             ),
             timeout,
+        )
+
+    def set_default_rate_limit(
+        self, *, calls_per_second: int, timeout: float | None = None
+    ) -> admin.SetDefaultRateLimitResponse:
+        """Limits the use of each account's keys, unless the account has a rate limit of its own."""
+        return self._run(
+            lambda client: client.set_default_rate_limit(calls_per_second=calls_per_second, timeout=timeout), timeout
         )
 
     def describe_time(self, *, marker: bytes | None = None, timeout: float | None = None) -> admin.DescribeTimeResponse:
@@ -1860,6 +2048,14 @@ class SyncOperations(BlockingMethods[Operations]):
         """Deletes the region's public address."""
         return self._run(lambda client: client.delete_public_address(timeout=timeout), timeout)
 
+    def simulate_requests(
+        self, *, operations: Sequence[str], requests: Sequence[bytes], timeout: float | None = None
+    ) -> dry_runs.SimulateRequestsResponse:
+        """Executes requests on a copy of the state, and reports the result. Each needs its own permission."""
+        return self._run(
+            lambda client: client.simulate_requests(operations=operations, requests=requests, timeout=timeout), timeout
+        )
+
     def describe_restore(self, *, timeout: float | None = None) -> admin.DescribeRestoreResponse:
         """Returns the times of an unconfirmed restore and of its backup."""
         return self._run(lambda client: client.describe_restore(timeout=timeout), timeout)
@@ -1885,6 +2081,110 @@ class SyncOperations(BlockingMethods[Operations]):
     def describe_rotation(self, *, timeout: float | None = None) -> admin.DescribeRotationResponse:
         """Describes the region's domain keys and CAs, and any rotation in progress."""
         return self._run(lambda client: client.describe_rotation(timeout=timeout), timeout)
+
+    def declare_theft(self, *, timeout: float | None = None) -> admin.DeclareTheftResponse:
+        """Records that all secrets are exposed, and starts replacing the domain key and the CAs."""
+        return self._run(lambda client: client.declare_theft(timeout=timeout), timeout)
+
+    def lock_out(self, *, timeout: float | None = None) -> admin.LockOutResponse:
+        """Ends all sessions and join tokens, and all access keys but the caller's. On return, no node accepts them."""
+        return self._run(lambda client: client.lock_out(timeout=timeout), timeout)
+
+    def contain_theft(self, *, review: str, timeout: float | None = None) -> admin.ContainTheftResponse:
+        """Records that the thief can't obtain new key material any more, or says why they could."""
+        return self._run(lambda client: client.contain_theft(review=review, timeout=timeout), timeout)
+
+    def accept_theft_items(
+        self, *, kinds: Sequence[str], subjects: Sequence[str] | None = None, timeout: float | None = None
+    ) -> admin.AcceptTheftItemsResponse:
+        """Accepts the risk of items that the latest theft has left."""
+        return self._run(
+            lambda client: client.accept_theft_items(kinds=kinds, subjects=subjects, timeout=timeout), timeout
+        )
+
+    def permit_bulk_change(
+        self,
+        *,
+        change: str,
+        accounts: Sequence[str] | None = None,
+        includes_recently_used: bool | None = None,
+        claim: bytes | None = None,
+        timeout: float | None = None,
+    ) -> admin.PermitBulkChangeResponse:
+        """Lets the caller replace roots' keys, or disable or enable exposed material, in many accounts."""
+        return self._run(
+            lambda client: client.permit_bulk_change(
+                change=change,
+                accounts=accounts,
+                includes_recently_used=includes_recently_used,
+                claim=claim,
+                timeout=timeout,
+            ),
+            timeout,
+        )
+
+    def replace_root_key(
+        self, *, account: str, claim: bytes | None = None, timeout: float | None = None
+    ) -> admin.ReplaceRootKeyResponse:
+        """Creates an access key for a root that has lost its own in a lock-out. It needs a permit."""
+        return self._run(lambda client: client.replace_root_key(account=account, claim=claim, timeout=timeout), timeout)
+
+    def rotate_exposed_key(self, *, key_id: str, timeout: float | None = None) -> admin.RotateExposedKeyResponse:
+        """Rotates a key of any account whose current material is exposed, once the theft is contained."""
+        return self._run(lambda client: client.rotate_exposed_key(key_id=key_id, timeout=timeout), timeout)
+
+    def disable_exposed_material(
+        self, *, key_id: str, claim: bytes | None = None, timeout: float | None = None
+    ) -> admin.DisableExposedMaterialResponse:
+        """Disables a key's exposed material, except the current one. It needs a permit."""
+        return self._run(
+            lambda client: client.disable_exposed_material(key_id=key_id, claim=claim, timeout=timeout), timeout
+        )
+
+    def enable_exposed_material(
+        self, *, key_id: str, claim: bytes | None = None, timeout: float | None = None
+    ) -> admin.EnableExposedMaterialResponse:
+        """Enables a key's material that an operator has disabled. It needs a permit."""
+        return self._run(
+            lambda client: client.enable_exposed_material(key_id=key_id, claim=claim, timeout=timeout), timeout
+        )
+
+    def describe_theft(self, *, timeout: float | None = None) -> admin.DescribeTheftResponse:
+        """Describes the latest theft."""
+        return self._run(lambda client: client.describe_theft(timeout=timeout), timeout)
+
+    def list_theft_items(
+        self,
+        *,
+        account: str | None = None,
+        kinds: Sequence[str] | None = None,
+        includes_done: bool | None = None,
+        marker: bytes | None = None,
+        timeout: float | None = None,
+    ) -> admin.ListTheftItemsResponse:
+        """Lists the work that the latest theft has left, in all accounts (paginated)."""
+        return self._run(
+            lambda client: client.list_theft_items(
+                account=account, kinds=kinds, includes_done=includes_done, marker=marker, timeout=timeout
+            ),
+            timeout,
+        )
+
+    def list_own_theft_items(
+        self,
+        *,
+        kinds: Sequence[str] | None = None,
+        includes_done: bool | None = None,
+        marker: bytes | None = None,
+        timeout: float | None = None,
+    ) -> admin.ListOwnTheftItemsResponse:
+        """Lists the work that the latest theft has left in the caller's account (paginated)."""
+        return self._run(
+            lambda client: client.list_own_theft_items(
+                kinds=kinds, includes_done=includes_done, marker=marker, timeout=timeout
+            ),
+            timeout,
+        )
 
     def replay_revocation(
         self,
@@ -3106,6 +3406,268 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
         """Returns temporary credentials with the caller's permissions, except for IAM and operators' operations."""
         return self._run(
             lambda client: client.get_session_token(duration_seconds=duration_seconds, timeout=timeout), timeout
+        )
+
+
+class SyncRolesAnywhereOperations(BlockingMethods[RolesAnywhereOperations]):
+    """The methods of `RolesAnywhereOperations`, blocking."""
+
+    def create_trust_anchor(
+        self,
+        *,
+        name: str,
+        source: rolesanywhere.AnchorSource,
+        enabled: bool | None = None,
+        tags: Sequence[iam.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> rolesanywhere.TrustAnchorResponse:
+        """Registers CAs whose certificates may log in to the account's roles."""
+        return self._run(
+            lambda client: client.create_trust_anchor(
+                name=name, source=source, enabled=enabled, tags=tags, timeout=timeout
+            ),
+            timeout,
+        )
+
+    def get_trust_anchor(
+        self, *, trust_anchor_id: str, timeout: float | None = None
+    ) -> rolesanywhere.TrustAnchorResponse:
+        """Describes a trust anchor."""
+        return self._run(
+            lambda client: client.get_trust_anchor(trust_anchor_id=trust_anchor_id, timeout=timeout), timeout
+        )
+
+    def list_trust_anchors(
+        self, *, next_token: str | None = None, page_size: int | None = None, timeout: float | None = None
+    ) -> rolesanywhere.ListTrustAnchorsResponse:
+        """Lists the account's trust anchors (paginated)."""
+        return self._run(
+            lambda client: client.list_trust_anchors(next_token=next_token, page_size=page_size, timeout=timeout),
+            timeout,
+        )
+
+    def update_trust_anchor(
+        self,
+        *,
+        trust_anchor_id: str,
+        name: str | None = None,
+        source: rolesanywhere.AnchorSource | None = None,
+        timeout: float | None = None,
+    ) -> rolesanywhere.TrustAnchorResponse:
+        """Replaces a trust anchor's name or CAs. The sessions from a removed CA end."""
+        return self._run(
+            lambda client: client.update_trust_anchor(
+                trust_anchor_id=trust_anchor_id, name=name, source=source, timeout=timeout
+            ),
+            timeout,
+        )
+
+    def enable_trust_anchor(
+        self, *, trust_anchor_id: str, timeout: float | None = None
+    ) -> rolesanywhere.TrustAnchorResponse:
+        """Lets a trust anchor's certificates log in."""
+        return self._run(
+            lambda client: client.enable_trust_anchor(trust_anchor_id=trust_anchor_id, timeout=timeout), timeout
+        )
+
+    def disable_trust_anchor(
+        self, *, trust_anchor_id: str, timeout: float | None = None
+    ) -> rolesanywhere.TrustAnchorResponse:
+        """Stops a trust anchor's logins, and ends its sessions."""
+        return self._run(
+            lambda client: client.disable_trust_anchor(trust_anchor_id=trust_anchor_id, timeout=timeout), timeout
+        )
+
+    def delete_trust_anchor(
+        self, *, trust_anchor_id: str, timeout: float | None = None
+    ) -> rolesanywhere.TrustAnchorResponse:
+        """Deletes a trust anchor with its CRLs, and ends its sessions."""
+        return self._run(
+            lambda client: client.delete_trust_anchor(trust_anchor_id=trust_anchor_id, timeout=timeout), timeout
+        )
+
+    def create_profile(
+        self,
+        *,
+        name: str,
+        role_arns: Sequence[str],
+        enabled: bool | None = None,
+        duration_seconds: int | None = None,
+        accept_role_session_name: bool | None = None,
+        session_policy: str | None = None,
+        managed_policy_arns: Sequence[str] | None = None,
+        tags: Sequence[iam.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> rolesanywhere.ProfileResponse:
+        """Names the roles that certificates may log in to, and limits their sessions."""
+        return self._run(
+            lambda client: client.create_profile(
+                name=name,
+                role_arns=role_arns,
+                enabled=enabled,
+                duration_seconds=duration_seconds,
+                accept_role_session_name=accept_role_session_name,
+                session_policy=session_policy,
+                managed_policy_arns=managed_policy_arns,
+                tags=tags,
+                timeout=timeout,
+            ),
+            timeout,
+        )
+
+    def get_profile(self, *, profile_id: str, timeout: float | None = None) -> rolesanywhere.ProfileResponse:
+        """Describes a profile."""
+        return self._run(lambda client: client.get_profile(profile_id=profile_id, timeout=timeout), timeout)
+
+    def list_profiles(
+        self, *, next_token: str | None = None, page_size: int | None = None, timeout: float | None = None
+    ) -> rolesanywhere.ListProfilesResponse:
+        """Lists the account's profiles (paginated)."""
+        return self._run(
+            lambda client: client.list_profiles(next_token=next_token, page_size=page_size, timeout=timeout), timeout
+        )
+
+    def update_profile(
+        self,
+        *,
+        profile_id: str,
+        name: str | None = None,
+        role_arns: Sequence[str] | None = None,
+        duration_seconds: int | None = None,
+        accept_role_session_name: bool | None = None,
+        session_policy: str | None = None,
+        managed_policy_arns: Sequence[str] | None = None,
+        timeout: float | None = None,
+    ) -> rolesanywhere.ProfileResponse:
+        """Changes a profile. The sessions of a removed role end."""
+        return self._run(
+            lambda client: client.update_profile(
+                profile_id=profile_id,
+                name=name,
+                role_arns=role_arns,
+                duration_seconds=duration_seconds,
+                accept_role_session_name=accept_role_session_name,
+                session_policy=session_policy,
+                managed_policy_arns=managed_policy_arns,
+                timeout=timeout,
+            ),
+            timeout,
+        )
+
+    def enable_profile(self, *, profile_id: str, timeout: float | None = None) -> rolesanywhere.ProfileResponse:
+        """Allows logins through a profile."""
+        return self._run(lambda client: client.enable_profile(profile_id=profile_id, timeout=timeout), timeout)
+
+    def disable_profile(self, *, profile_id: str, timeout: float | None = None) -> rolesanywhere.ProfileResponse:
+        """Stops a profile's logins, and ends its sessions."""
+        return self._run(lambda client: client.disable_profile(profile_id=profile_id, timeout=timeout), timeout)
+
+    def delete_profile(self, *, profile_id: str, timeout: float | None = None) -> rolesanywhere.ProfileResponse:
+        """Deletes a profile, and ends its sessions."""
+        return self._run(lambda client: client.delete_profile(profile_id=profile_id, timeout=timeout), timeout)
+
+    def import_crl(
+        self,
+        *,
+        name: str,
+        trust_anchor_arn: str,
+        crl_data: bytes,
+        enabled: bool | None = None,
+        tags: Sequence[iam.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> rolesanywhere.CrlResponse:
+        """Adds a CRL to a trust anchor. The sessions of the revoked certificates end."""
+        return self._run(
+            lambda client: client.import_crl(
+                name=name,
+                trust_anchor_arn=trust_anchor_arn,
+                crl_data=crl_data,
+                enabled=enabled,
+                tags=tags,
+                timeout=timeout,
+            ),
+            timeout,
+        )
+
+    def get_crl(self, *, crl_id: str, timeout: float | None = None) -> rolesanywhere.CrlResponse:
+        """Returns a CRL."""
+        return self._run(lambda client: client.get_crl(crl_id=crl_id, timeout=timeout), timeout)
+
+    def list_crls(
+        self, *, next_token: str | None = None, page_size: int | None = None, timeout: float | None = None
+    ) -> rolesanywhere.ListCrlsResponse:
+        """Lists the account's CRLs, without their content (paginated)."""
+        return self._run(
+            lambda client: client.list_crls(next_token=next_token, page_size=page_size, timeout=timeout), timeout
+        )
+
+    def update_crl(
+        self, *, crl_id: str, name: str | None = None, crl_data: bytes | None = None, timeout: float | None = None
+    ) -> rolesanywhere.CrlResponse:
+        """Replaces a CRL with a newer one, or renames it. The sessions of the revoked certificates end."""
+        return self._run(
+            lambda client: client.update_crl(crl_id=crl_id, name=name, crl_data=crl_data, timeout=timeout), timeout
+        )
+
+    def enable_crl(self, *, crl_id: str, timeout: float | None = None) -> rolesanywhere.CrlResponse:
+        """Enforces a CRL. The sessions of the revoked certificates end."""
+        return self._run(lambda client: client.enable_crl(crl_id=crl_id, timeout=timeout), timeout)
+
+    def disable_crl(self, *, crl_id: str, timeout: float | None = None) -> rolesanywhere.CrlResponse:
+        """Lets a CRL's certificates log in again."""
+        return self._run(lambda client: client.disable_crl(crl_id=crl_id, timeout=timeout), timeout)
+
+    def delete_crl(self, *, crl_id: str, timeout: float | None = None) -> rolesanywhere.CrlResponse:
+        """Deletes a CRL, so that its certificates can log in again."""
+        return self._run(lambda client: client.delete_crl(crl_id=crl_id, timeout=timeout), timeout)
+
+    def tag_resource(
+        self, *, resource_arn: str, tags: Sequence[iam.Tag], timeout: float | None = None
+    ) -> rolesanywhere.TaggingResponse:
+        """Adds or replaces the tags of a trust anchor, profile or CRL."""
+        return self._run(
+            lambda client: client.tag_resource(resource_arn=resource_arn, tags=tags, timeout=timeout), timeout
+        )
+
+    def untag_resource(
+        self, *, resource_arn: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> rolesanywhere.TaggingResponse:
+        """Removes tags from a trust anchor, profile or CRL."""
+        return self._run(
+            lambda client: client.untag_resource(resource_arn=resource_arn, tag_keys=tag_keys, timeout=timeout), timeout
+        )
+
+    def list_tags_for_resource(
+        self, *, resource_arn: str, timeout: float | None = None
+    ) -> rolesanywhere.ListTagsForResourceResponse:
+        """Lists the tags of a trust anchor, profile or CRL."""
+        return self._run(
+            lambda client: client.list_tags_for_resource(resource_arn=resource_arn, timeout=timeout), timeout
+        )
+
+    def create_session(
+        self,
+        *,
+        trust_anchor_arn: str,
+        profile_arn: str,
+        role_arn: str,
+        duration_seconds: int | None = None,
+        role_session_name: str | None = None,
+        certificate_proof: rolesanywhere.CertificateProof | None = None,
+        timeout: float | None = None,
+    ) -> rolesanywhere.CreateSessionResponse:
+        """Assumes a role with a certificate, for machines that have no access key."""
+        return self._run(
+            lambda client: client.create_session(
+                trust_anchor_arn=trust_anchor_arn,
+                profile_arn=profile_arn,
+                role_arn=role_arn,
+                duration_seconds=duration_seconds,
+                role_session_name=role_session_name,
+                certificate_proof=certificate_proof,
+                timeout=timeout,
+            ),
+            timeout,
         )
 
 

@@ -12,8 +12,10 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
+lazy import fcntl  # Windows lacks it.
 
 from keycluster.host.dialling.clock import monotonic
 
@@ -157,13 +159,45 @@ def others_can_read(file: os.stat_result) -> bool:
     return hasattr(os, "geteuid") and bool(file.st_mode & (stat.S_IRGRP | stat.S_IROTH))
 
 
+def is_private(file: os.stat_result) -> bool:
+    """Whether only this user has access to a file or directory. On Windows, their profile's ACL sees to that."""
+    return not hasattr(os, "geteuid") or (file.st_uid == os.geteuid() and not file.st_mode & 0o077)
+
+
+def state_directory() -> Path:
+    """Returns the directory for this user's state on this machine. Raises RuntimeError if they have no home."""
+    for name in ("XDG_STATE_HOME", "LOCALAPPDATA"):
+        if os.path.isabs(directory := os.environ.get(name, "")):
+            return Path(directory)
+    return Path.home() / ".local" / "state"
+
+
+def try_lock(descriptor: int) -> bool:
+    """Locks a file against all other descriptors, also this process's. Returns False if one of them has the lock."""
+    try:
+        if hasattr(os, "fork"):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        else:
+            msvcrt = import_module("msvcrt")
+            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+    except BlockingIOError, PermissionError:
+        return False
+    return True
+
+
+def unlock(descriptor: int) -> None:
+    if hasattr(os, "fork"):
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+    else:
+        msvcrt = import_module("msvcrt")
+        msvcrt.locking(descriptor, msvcrt.LK_UNLCK, 1)
+
+
 def make_private(descriptor: int) -> bool:
     """Gives an open file mode 0600. Returns False, and changes nothing, unless it is sure that nobody has opened it.
 
     Another user may have done so under the old mode. Linux grants a write lease only if nobody has.
     """
-    import fcntl  # noqa: PLC0415  # Windows lacks it.
-
     before = os.fstat(descriptor)
     if not hasattr(fcntl, "F_SETLEASE"):
         return False

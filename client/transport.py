@@ -5,8 +5,11 @@ and one writes. Only the writer sends, including OpenSSL's own messages (key upd
 """
 
 import contextlib
+import hashlib
+import os
 import socket
 import ssl
+from collections.abc import Awaitable
 
 import anyio
 from anyio.abc import SocketAttribute, SocketStream
@@ -32,6 +35,21 @@ def client_context(ca_file: str) -> ssl.SSLContext:
     return context
 
 
+class TlsConnector:
+    """Connects to the nodes that the CAs in a file certify. The file is read once."""
+
+    def __init__(self, ca_file: str) -> None:
+        self._context = client_context(ca_file)
+
+    def __call__(self, host: str, port: int) -> Awaitable[SecureStream]:
+        return SecureStream.connect(host, port, context=self._context)
+
+    def trust_digest(self) -> str:
+        """Identifies the certificates that it trusts. OpenSSL lists only CAs, so any others are counted."""
+        authorities = b"".join(sorted(self._context.get_ca_certs(binary_form=True)))
+        return f"{hashlib.sha256(authorities).hexdigest()}/{self._context.cert_store_stats()['x509']}"
+
+
 class SecureStream:
     """An established TLS connection. Create it with `connect` and close it with `aclose`."""
 
@@ -48,7 +66,10 @@ class SecureStream:
             raw = await _connect_tcp(host, port)
         except OSError as error:
             reason = error.__cause__ if isinstance(error.__cause__, OSError) else error
-            raise StreamBroken(f"connecting failed: {reason.strerror or reason}") from error
+            # The event loops' own texts quote the address as a Python tuple. A resolver's numbers aren't errno values.
+            is_errno = reason.errno and not isinstance(reason, socket.gaierror)
+            text = os.strerror(reason.errno or 0) if is_errno else reason.strerror or reason
+            raise StreamBroken(f"connecting failed: {text}") from error
         # Without TCP_NODELAY a small request waits 40 ms for the other side's delayed ACK.
         raw_socket = raw.extra(SocketAttribute.raw_socket)  # noqa: S610  # Not Django's.
         raw_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

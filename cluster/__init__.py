@@ -1,19 +1,17 @@
-"""A region's replicated core: consensus, stores, leases, keys, and the wire and disk formats.
+"""The core that all programs share: the replicated state, consensus, keys, and the wire and disk formats.
 
-The layers, lowest first:
-
-    types, environment
-    wire                  formats between client and node
-    crypto                key hierarchy and ciphertexts
-    schema                rows and commands
-    authorisation
-    state_machine         applies commands to the rows
+    state_machine/   applies committed commands to the rows
+    authorisation/   authorises a request; its `analysis/` finds who can use a key
+    schema/          the rows, the commands in the log, and one declaration for each operation
+    policies/        parses policies, and evaluates them as AWS does
+    crypto/          the key hierarchy, ciphertexts, import tokens and key pairs
+    wire/            the formats between client and node: frames, requests, responses and errors
 
 Consensus is a separate stack, without I/O:
 
-    raft
-    leases, cluster_time
-    consensus             one member: Raft, leases and acknowledgements together
+    consensus/       one member's replica, which combines Raft and leases, and detects rollbacks and divergence
+    leases/          serving leases
+    raft/            Raft
 
-`store` holds the two databases: the log and the applied state. `dialling` resolves names for nodes and clients.
+`store/` holds the log and the applied state, in SQLite.
 """

@@ -2,7 +2,7 @@
 
 Code in `cluster/` and `node/` accesses time, random bytes, files and sockets only through these interfaces. The
 function that wires a node passes them down, so a simulation can replace them and run the same code. The production
-implementations are in `node/system/environment.py`.
+implementations are in `node/common/system/environment.py`.
 
 Pure decision logic (`raft/`, `leases/`, `state_machine/` and others) doesn't use even these: it gets plain values.
 """
@@ -12,17 +12,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Protocol
+from typing import Final, NamedTuple, NoReturn, Protocol, override
 
 from keycluster.cluster.key_specs import KeySpec
 from keycluster.cluster.types import Instant, WallTime
+lazy from keycluster.cluster.crypto.key_pairs import PrivateKey, PublicKey
 
-if TYPE_CHECKING:
-    from keycluster.cluster.crypto.key_pairs import PrivateKey, PublicKey
-
-
-NO_METADATA: Final[Mapping[str, str]] = MappingProxyType({})
+NO_METADATA: Final[Mapping[str, str]] = frozendict()
 
 
 class Clock(Protocol):
@@ -45,11 +41,8 @@ class Clock(Protocol):
 class WrapKeyPair:
     """A key pair for receiving wrapped domain keys. The `Entropy` implementation chooses the encoding."""
 
-    private: bytes
+    private: bytes = field(repr=False)
     public: bytes
-
-    def __repr__(self) -> str:
-        return f"WrapKeyPair(public={self.public.hex()[:16]}…)"
 
 
 class Entropy(Protocol):
@@ -318,7 +311,7 @@ class ByteStream(Protocol):
 StreamHandler = Callable[[ByteStream], Awaitable[None]]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class TlsIdentity:
     """One end's identity in TLS: its certificate, the certificates above it, and its private key."""
 
@@ -328,9 +321,6 @@ class TlsIdentity:
     """PKCS #8, DER, unencrypted. It is kept in memory only."""
     chain: tuple[bytes, ...] = ()
     """The intermediate certificates (DER) that are sent along. They lead to a CA that the other side trusts."""
-
-    def __repr__(self) -> str:
-        return f"TlsIdentity(certificate of {len(self.certificate)} bytes)"
 
 
 Trusted = bytes | tuple[bytes, ...]
@@ -676,6 +666,7 @@ class Bucket:
     prefix: str = ""
     """The key prefix of all objects: a path without a leading or trailing `/`."""
 
+    @override
     def __str__(self) -> str:
         return f"s3://{self.name}/{self.prefix}".removesuffix("/")
 

@@ -130,8 +130,23 @@ RECOVERY_AS_ROLLBACK: Final = Feature(7)
 ACCOUNTS: Final = Feature(7)
 AUDIT_SCOPE: Final = Feature(7)
 GRANT_ORIGINS: Final = Feature(7)
+LIBRARY_SYNTAX: Final = Feature(7)
 
+VALUE_SYNTAX: Final = Feature(8)
 SPOOL_SPACE_REPORTS: Final = Feature(8)
+ERASURE_EVIDENCE: Final = Feature(8)
+REPEATED_GRANT_ORIGINS: Final = Feature(8)
+WITHDRAWN_USER_KEYS: Final = Feature(8)
+GUARDED_LOGINS: Final = Feature(8, fix="the guardrail decides logins by their tokens' claims")
+GUARDED_REPLICAS: Final = Feature(8, fix="the guardrail and suspensions decide arriving replicas and primaries")
+GUARDRAIL_PRINCIPALS: Final = Feature(8)
+GUARDRAIL_CHANGES: Final = Feature(8)
+OPERATOR_LOGINS: Final = Feature(8)
+CERTIFICATE_LOGINS: Final = Feature(8)
+DISABLED_MATERIAL: Final = Feature(8)
+THEFTS: Final = Feature(8)
+NAMED_SUSPENSIONS: Final = Feature(8)
+RATE_LIMITS: Final = Feature(8)
 
 FEATURES: Final = {name: value for name, value in globals().items() if isinstance(value, Feature)}
 """All features by name, in the order above."""

@@ -28,6 +28,7 @@ If you add Ed25519ph, note that AWS requires a DIGEST for it, and hashes that ag
 """
 
 HMAC_KEY_BYTES_MAX: Final = 128  # The limit for an imported key: SHA-2's largest block size.
+RSA_BITS: Final = (2048, 3072, 4096)
 PRIVATE_KEY_BYTES_MAX: Final = 2_560  # As PKCS #8. An RSA-4096 key has about 2,375 bytes.
 PUBLIC_KEY_BYTES_MAX: Final = 2_614  # The size of an ML-DSA-87 key as SubjectPublicKeyInfo.
 
@@ -52,6 +53,11 @@ class KeySpec:
     """The algorithms for each key usage that the spec allows."""
     is_quick: bool = False
     """Whether an operation takes at most about 0.1 ms, so that the event loop can run a batch of 256 inline."""
+
+    @property
+    def is_brief(self) -> bool:
+        """Whether an operation takes under a millisecond, which is not much more than the detour through a thread."""
+        return self.family is not Family.RSA or self.size == min(RSA_BITS)
 
     @property
     def is_pair(self) -> bool:
@@ -87,7 +93,7 @@ def _nist(bits: int, signing: str, *, is_quick: bool = False) -> KeySpec:
 _SPECS: Final = (
     KeySpec(SYMMETRIC_DEFAULT, Family.AES, 256, {ENCRYPT_DECRYPT: (SYMMETRIC_DEFAULT,)}, is_quick=True),
     *map(_hmac, (224, 256, 384, 512)),
-    *map(_rsa, (2048, 3072, 4096)),
+    *map(_rsa, RSA_BITS),
     _nist(256, "ECDSA_SHA_256", is_quick=True),
     _nist(384, "ECDSA_SHA_384"),
     _nist(521, "ECDSA_SHA_512"),

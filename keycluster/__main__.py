@@ -6,6 +6,10 @@ interpreter has loaded already.
 
 import _signal  # type: ignore[import-not-found]  # `signal` takes milliseconds to load.
 import sys
+lazy import gc
+lazy import os
+
+lazy from keycluster.cli.common.collector import collector_paused
 
 
 def main() -> int:
@@ -26,19 +30,25 @@ def main() -> int:
 
 
 def _run(*, catch_interrupts: bool) -> int:
+    if sys.flags.ignore_environment:  # As in the tree. Child processes would obey a variable such as PYTHONINSPECT.
+        for name in [name for name in os.environ if name.startswith("PYTHON")]:
+            del os.environ[name]
     noun = next((word for word in sys.argv[1:] if word != "--json"), "")
     if noun in ("node", "hsm") and _may_serve():  # A server starts without loading the command line.
         from keycluster.node.main import parse_server_command, run_server  # noqa: PLC0415
 
         if (options := parse_server_command(sys.argv[1:])) is not None:
             return run_server(options, catch_interrupts=catch_interrupts)
-    from keycluster.cli.main import main as run  # noqa: PLC0415
+    with collector_paused():
+        from keycluster.cli.main import main as run  # noqa: PLC0415
 
-    return run(catch_interrupts=catch_interrupts)
+    status = run(catch_interrupts=catch_interrupts)
+    gc.freeze()  # Otherwise the interpreter's exit scans the remaining objects several times.
+    return status
 
 
 def _may_serve() -> bool:
-    from keycluster.node.system.operating_system import IS_LINUX  # noqa: PLC0415
+    from keycluster.node.common.system.operating_system import IS_LINUX  # noqa: PLC0415
 
     return IS_LINUX or "--parent" in sys.argv  # On macOS, only as a child of `dev`.
 

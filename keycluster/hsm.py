@@ -5,19 +5,14 @@
 Only `sign_digest`, `sign_request` and `wrap_key` need `cryptography`, which is slow to import. They load on first use.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Final
-
 from keycluster.client.hsm.client import HsmClient, HsmUnavailable
 from keycluster.client.hsm.credentials import CredentialsError, HsmCredentials, MemberAddress, read_credentials
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_applications import Attributes, ContentType, ObjectInfo, Objects, UseKey
 from keycluster.cluster.wire.hsm_mechanisms import Hash, ImportKey, KeyType, Mechanism, Operation, Usage
 from keycluster.cluster.wire.pkcs11 import CKM
-
-if TYPE_CHECKING:
-    from keycluster.client.hsm.signing import sign_digest, sign_request
-    from keycluster.client.hsm.wrapping import wrap_key
+lazy from keycluster.client.hsm.signing import sign_digest, sign_request
+lazy from keycluster.client.hsm.wrapping import wrap_key
 
 __all__ = [
     "CKM",
@@ -45,15 +40,3 @@ __all__ = [
     "sign_request",
     "wrap_key",
 ]
-
-_MODULES: Final = {"sign_digest": "signing", "sign_request": "signing", "wrap_key": "wrapping"}
-
-
-def __getattr__(name: str) -> object:
-    if name in _MODULES:
-        return getattr(import_module(f"keycluster.client.hsm.{_MODULES[name]}"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})

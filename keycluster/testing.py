@@ -17,7 +17,7 @@ from functools import cache
 from os import PathLike, devnull, environ, fspath, getpid
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Any, Final, override
 from urllib.parse import urlsplit
 
 import pytest
@@ -117,9 +117,11 @@ class LocalAccount(LocalRegion):
     _cleanup: ExitStack = field(repr=False, compare=False)
 
     @property
+    @override
     def endpoints_file(self) -> Path:
         return self._file
 
+    @override
     def client(self, service: str = "kms", *, credentials: Credentials | None = None, **options: Any) -> Any:
         return self._cleanup.enter_context(closing(super().client(service, credentials=credentials, **options)))
 
@@ -149,7 +151,7 @@ def _boto3_session() -> Any:
 @cache
 def _model_loader() -> Any:
     """Returns a shared cache of AWS's API models. Parsing them takes most of the time of creating a client."""
-    import botocore.session  # noqa: PLC0415
+    import botocore.session  # noqa: PLC0415  # pytest reads every name of a plugin, so it would trigger a lazy import.
 
     return botocore.session.get_session().get_component("data_loader")
 

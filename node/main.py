@@ -6,41 +6,41 @@ process, and only then imports its own server's code.
 
 import argparse
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import takewhile
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final, NoReturn, override
 
 from keycluster.cluster.command_failure import INTERRUPTED, CommandFailed, print_failure, reason
-from keycluster.node.daemon.packages import exclude_unused_packages
+from keycluster.node.common.daemon.packages import exclude_unused_packages
 
 
 def run_kms_node(options: argparse.Namespace) -> None:
     """Runs a KMS node until it stops. Raises CommandFailed."""
-    from keycluster.node.system.hardening import harden
+    from keycluster.node.common.system.hardening import harden
 
     hardening = harden()
     _exit_with(options.parent)
-    from keycluster.node.daemon.exit_status import restartable
-    from keycluster.node.daemon.server_process import set_up_logging
+    from keycluster.node.common.daemon.exit_status import restartable
+    from keycluster.node.common.daemon.server_process import set_up_logging
 
     logging = set_up_logging(options.log_level, json=options.json)
     with restartable():
-        from keycluster.node.daemon.kms import run_node_process
+        from keycluster.node.kms.daemon import run_node_process
 
         run_node_process(options.config, hardening=hardening, logging=logging)
 
 
 def run_hsm_node(options: argparse.Namespace) -> None:
     """Runs an HSM node until it stops. Raises CommandFailed."""
-    from keycluster.node.system.hardening import harden
+    from keycluster.node.common.system.hardening import harden
 
     harden()
     _exit_with(options.parent)
-    from keycluster.node.daemon.exit_status import restartable
-    from keycluster.node.daemon.hsm import run_hsm_node_process
-    from keycluster.node.daemon.server_process import set_up_logging
-    from keycluster.node.daemon.service_variables import load_service_variables
+    from keycluster.node.common.daemon.exit_status import restartable
+    from keycluster.node.common.daemon.server_process import set_up_logging
+    from keycluster.node.common.daemon.service_variables import load_service_variables
+    from keycluster.node.hsm.daemon import run_hsm_node_process
     from keycluster.node.hsm.token.interface import TokenFailed
 
     set_up_logging(options.log_level, json=options.json)
@@ -51,20 +51,17 @@ def run_hsm_node(options: argparse.Namespace) -> None:
 
 
 def _exit_with(parent: int | None) -> None:
-    from keycluster.node.system.hardening import die_with_parent
+    from keycluster.node.common.system.hardening import die_with_parent
 
     if parent is not None:
         # SIGKILL also stops a paused node. With SIGTERM it would outlive its parent and keep its ports.
         die_with_parent(parent, signal_number=signal.SIGKILL)
 
 
-SERVERS: Final = {
+SERVERS: Final[dict[tuple[str, ...], Callable[[argparse.Namespace], None]]] = {
     ("node", "run"): run_kms_node,
-    ("node",): run_kms_node,
     ("hsm", "run"): run_hsm_node,
-    ("hsm", "node"): run_hsm_node,
 }
-"""The entry point for each command. Installed units may still say `node --config` or `hsm node`."""
 
 
 def add_server_options(parser: argparse.ArgumentParser) -> None:
@@ -80,6 +77,7 @@ def add_server_options(parser: argparse.ArgumentParser) -> None:
 
 
 class _SilentParser(argparse.ArgumentParser):
+    @override
     def error(self, message: str) -> NoReturn:
         raise argparse.ArgumentError(None, message)
 
@@ -105,7 +103,7 @@ def run_server(options: argparse.Namespace, *, catch_interrupts: bool) -> int:
     With `catch_interrupts` this installs the Ctrl-C handler. Until then, Ctrl-C terminates the process.
     """
     exclude_unused_packages()
-    from keycluster.node.daemon.users import without_root
+    from keycluster.node.common.daemon.users import without_root
 
     try:
         if catch_interrupts:

@@ -13,9 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
-from typing import Any, Self
-
-import msgspec
+from typing import Any
 
 from keycluster.cluster.types import MILLISECOND, SECOND
 
@@ -88,11 +86,6 @@ class Fault:
 
     def to_json(self) -> dict[str, Any]:
         return {**asdict(self), "kind": self.kind.value}
-
-    @classmethod
-    def from_json(cls, value: dict[str, Any]) -> Self:
-        """Raises `ValueError` if `value` isn't a fault."""
-        return msgspec.convert(value, cls)
 
 
 class EffectiveFaults:

@@ -10,7 +10,7 @@ import errno
 import random
 from collections.abc import Buffer, Callable
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, override
 
 import apsw
 
@@ -46,7 +46,8 @@ class CrashVfs(apsw.VFS):
         self.name = name
         super().__init__(name, base="")
 
-    def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:  # noqa: N802
+    @override
+    def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
         path = None if name is None else Path(name.filename() if isinstance(name, apsw.URIFilename) else name)
         if self._epoch != self._disk.epoch:
             raise apsw.CantOpenError("this machine has crashed")
@@ -61,7 +62,8 @@ class CrashVfs(apsw.VFS):
             return _DatabaseFile(self._disk, file, path, flags)
         return _PlainFile(self._disk, file)  # type: ignore[return-value]  # Implements all methods that SQLite needs.
 
-    def xDelete(self, filename: str, syncdir: bool) -> None:  # noqa: N802
+    @override
+    def xDelete(self, filename: str, syncdir: bool) -> None:
         if self._epoch != self._disk.epoch or self._disk.is_gone:
             return  # A dead node's connection is cleaning up, but the WAL now belongs to its successor.
         try:
@@ -69,19 +71,24 @@ class CrashVfs(apsw.VFS):
         except OSError as error:
             raise _sqlite_error(error) from error
 
-    def xAccess(self, pathname: str, flags: int) -> bool:  # noqa: N802
+    @override
+    def xAccess(self, pathname: str, flags: int) -> bool:
         return self._disk.exists(Path(pathname))
 
-    def xFullPathname(self, name: str) -> str:  # noqa: N802
+    @override
+    def xFullPathname(self, name: str) -> str:
         return name
 
-    def xRandomness(self, numbytes: int) -> bytes:  # noqa: N802
+    @override
+    def xRandomness(self, numbytes: int) -> bytes:
         return self._disk.random_bytes(numbytes)
 
-    def xCurrentTimeInt64(self) -> int:  # noqa: N802
+    @override
+    def xCurrentTimeInt64(self) -> int:
         return self._disk.time_ms()
 
-    def xSleep(self, microseconds: int) -> int:  # noqa: N802
+    @override
+    def xSleep(self, microseconds: int) -> int:
         return microseconds
 
 
@@ -93,7 +100,8 @@ class _Seed(apsw.VFS):
         self._chance = chance
         super().__init__("keycluster-seed", base="", makedefault=True)
 
-    def xRandomness(self, numbytes: int) -> bytes:  # noqa: N802
+    @override
+    def xRandomness(self, numbytes: int) -> bytes:
         return self._chance.randbytes(numbytes)
 
 
@@ -196,28 +204,36 @@ class _DatabaseFile(apsw.VFSFile):
         anchored = [apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE, 0]
         super().__init__("", str(disk.anchor(path)), anchored)
 
-    def xRead(self, amount: int, offset: int) -> bytes:  # noqa: N802
+    @override
+    def xRead(self, amount: int, offset: int) -> bytes:
         return self._operations.read(amount, offset)
 
-    def xWrite(self, data: Buffer, offset: int) -> None:  # noqa: N802
+    @override
+    def xWrite(self, data: Buffer, offset: int) -> None:
         self._operations.write(bytes(data), offset)
 
-    def xTruncate(self, newsize: int) -> None:  # noqa: N802
+    @override
+    def xTruncate(self, newsize: int) -> None:
         self._operations.truncate(newsize)
 
-    def xSync(self, flags: int) -> None:  # noqa: N802
+    @override
+    def xSync(self, flags: int) -> None:
         self._operations.sync()
 
-    def xFileSize(self) -> int:  # noqa: N802
+    @override
+    def xFileSize(self) -> int:
         return self._operations.size()
 
-    def xFileControl(self, op: int, pointer: int) -> bool:  # noqa: N802
+    @override
+    def xFileControl(self, op: int, pointer: int) -> bool:
         return False
 
-    def xSectorSize(self) -> int:  # noqa: N802
+    @override
+    def xSectorSize(self) -> int:
         return SECTOR_BYTES
 
-    def xDeviceCharacteristics(self) -> int:  # noqa: N802
+    @override
+    def xDeviceCharacteristics(self) -> int:
         return apsw.SQLITE_IOCAP_POWERSAFE_OVERWRITE
 
 

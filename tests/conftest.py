@@ -14,7 +14,18 @@ pytest_plugins = ["tests.support.seeding", "tests.support.tiers"]
 
 LONG = [
     Path(__file__).with_name(name)
-    for name in ("runbook", "health", "region", "stored", "console", "simulations", "examples", "cli", "node")
+    for name in (
+        "runbook",
+        "health",
+        "region",
+        "stored",
+        "console",
+        "simulations",
+        "examples",
+        "cli",
+        "officer",
+        "node",
+    )
 ]
 """The directories with the longest files. They start first, because a long file that started last would run alone."""
 

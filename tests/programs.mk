@@ -106,6 +106,24 @@ django: .programs/django/.installed-$(DJANGO_VERSION)
 	$(@D)/bin/pip install --quiet --no-compile 'celery[redis]' django==$* 'gunicorn[gevent]' packaging pyuwsgi
 	@touch $@
 
+# AWS's signing helper for IAM Roles Anywhere, which needs Go, and a client for it from PyPI.
+HELPER_VERSION := 1.4.0
+ANYWHERE_VERSION := 3.0.0
+
+.PHONY: helper anywhere
+programs: helper anywhere
+helper: .programs/helper/.installed-$(HELPER_VERSION)
+anywhere: .programs/anywhere/.installed-$(ANYWHERE_VERSION)
+
+.programs/helper/.installed-%: | .programs/.installed
+	GOBIN=$(CURDIR)/$(@D) go install github.com/aws/rolesanywhere-credential-helper@v$*
+	mv $(@D)/rolesanywhere-credential-helper $(@D)/aws_signing_helper
+	@touch $@
+
+.programs/anywhere/.installed-%: | .programs/.installed
+	$(PIP_INSTALL) iam-rolesanywhere-session==$*
+	@touch $@
+
 # The console's browser tests need axe-core and an OpenID Connect provider. Needs npm.
 .programs/node_modules/.installed: .programs/.installed
 	npm install --silent --ignore-scripts --no-audit --no-fund --no-save --prefix .programs axe-core@4.14.2 oidc-provider@9.17.0

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from keycluster.cli.main import build_parser
-from keycluster.cli.parser import INSTALLED_SPELLINGS, subcommands
+from keycluster.cli.parser import subcommands
 from tests.support.shown_output import check_shown_output
 from tests.support.site.page import PAGES, blocks, has_place
 
 ROOT = Path(__file__).parent.parent
-FOLDERS = ("cluster", "node", "client", "simulations", "keycluster/cli", "tests")
+FOLDERS = ("cluster", "node", "client", "simulations", "keycluster", "tests")
 DECISION = r"decisions/([^\s/()`\[\]*]+\.md)"
 
 
@@ -125,7 +125,7 @@ def test_commands_of_the_runbook_are_understood() -> None:
         (ROOT / f"docs/operate/{name}.md").read_text()
         for name in (
             *("runbook", "install", "backups", "archive", "recovery-key", "restore", "take-back", "failback"),
-            *("seals", "sites", "upgrade"),
+            *("seals", "sites", "theft", "upgrade"),
         )
     )
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
@@ -140,7 +140,7 @@ def test_commands_of_the_runbook_are_understood() -> None:
 
 NOT_ON_THE_SITE = {
     "failback": {"After a restore", "After a power cut"},  # They need two regions: runbook/test_failback.py.
-    "packages": {"Build the package", "Without the package", "In a container"},  # cli/test_packaging.py.
+    "packages": {"Build the package", "Install the tarball", "In a container"},  # cli/test_packaging.py.
     "seals": {"TPM", "systemd-creds", "PKCS #11 token", "Another region"},  # integrations/test_seals.py.
     "sites": {  # runbook/test_standby.py.
         *("Check the standby", "Switch over", "Switch back"),
@@ -153,8 +153,9 @@ NOT_ON_THE_SITE = {
 def test_no_command_block_for_operators_is_left_out() -> None:
     """tests/runbook/ runs all blocks that say where to run them. It runs only at night, so this tells sooner."""
     files = [*(ROOT / "tests/runbook").glob("*.py"), ROOT / "tests/support/site/site.py"]
+    files.append(ROOT / "tests/integrations/test_installation.py")
     run = set(re.findall(r'section\("([^"]+)", "([^"]+)"', "".join(path.read_text() for path in files)))
-    for name in PAGES.keys() - {"accounts", "kubernetes", "release"}:  # They have tests in other directories.
+    for name in PAGES.keys() - {"accounts", "kubernetes", "operators", "release"}:  # They have tests elsewhere.
         for heading, found in blocks("(?:sh|console|bash)", PAGES[name]).items():
             assert any(map(has_place, found)) == ((name, heading) in run), (name, heading)
             assert all(map(has_place, found)) != (heading in NOT_ON_THE_SITE.get(name, ())), (name, heading)
@@ -206,7 +207,7 @@ def test_no_page_installs_from_pypi() -> None:
 
 def test_pages_use_current_spellings() -> None:
     known = "|".join([*subcommands(build_parser(["--help"])), "help", "version"])
-    other = rf"(?:{'|'.join(INSTALLED_SPELLINGS)}|backup --|(?!(?:{known})(?![\w-]))[a-z][a-z-]*)"
+    other = rf"(?:node --config|hsm node|backup --|(?!(?:{known})(?![\w-]))[a-z][a-z-]*)"
     command = re.compile(rf"(?:^|[`(]|\| |keycluster )keycluster (?!keycluster){other}", re.MULTILINE)
     pages = {ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.md")}
     pages.remove(ROOT / "docs/internals/formats.md")  # Some stored labels begin with `keycluster`.

@@ -1,5 +1,6 @@
 """Rules for imports that the contracts in `.importlinter` can't express."""
 
+import ast
 import re
 import runpy
 from graphlib import TopologicalSorter
@@ -15,13 +16,28 @@ from tests.support.region.upgrade_region import Release
 
 @pytest.fixture(scope="module")
 def graph():
-    """Includes imports inside functions and under `TYPE_CHECKING`."""
+    """Includes lazy imports, and those under `TYPE_CHECKING`."""
     return grimp.build_graph("keycluster", cache_dir=None)
 
 
 def test_no_import_cycles(graph):
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     TopologicalSorter(imports).prepare()  # Raises CycleError, which lists the modules of a cycle.
+
+
+@pytest.mark.slow
+def test_no_dataclass_triggers_a_lazy_import():
+    """A dataclass evaluates its fields' annotations. Import such a type under `TYPE_CHECKING`."""
+    found = []
+    for root in ("keycluster", "client", "cluster", "node"):
+        for path in (TESTS.parent / root).rglob("*.py"):
+            body = ast.parse(text).body if "\nlazy " in (text := path.read_text()) else []
+            lazy = {name.asname or name.name for one in body if getattr(one, "is_lazy", False) for name in one.names}
+            classes = [one for one in body if isinstance(one, ast.ClassDef) and one.decorator_list]
+            fields = [field for one in classes for field in one.body if isinstance(field, ast.AnnAssign)]
+            names = {node.id for field in fields for node in ast.walk(field.annotation) if isinstance(node, ast.Name)}
+            found += [f"{path.name}: {name}" for name in names & lazy]
+    assert found == []
 
 
 def test_no_command_imports_another_command(graph):

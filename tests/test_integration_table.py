@@ -7,7 +7,7 @@ from tests.support.paths import TESTS
 from tests.support.programs import makefile_versions
 
 ROOT = TESTS.parent
-SDKS = TESTS / "region/sdks"
+SDKS = TESTS / "region/clients/sdks"
 FROM_DEBIAN = {"Java", "nginx", "OpenSSH", "OpenSSL", "pkcs11-tool", "systemd-cryptenroll"}
 
 
@@ -33,6 +33,7 @@ def pinned_versions() -> dict[str, str]:
         "Ansible": make["ansible"],
         "AWS CLI": conda["awscli"],
         "AWS Encryption SDK": pypi["aws-encryption-sdk"],
+        "AWS Roles Anywhere helper": make["helper"],
         "AWS SDK for Go": pins(SDKS / "go/go.mod", r"/([\w-]+) v(\S+)")["aws-sdk-go-v2"],
         "AWS SDK for Java": pins(SDKS / "java/pom.xml", r"(\w+)</artifactId>\s*<version>(.+?)<")["kms"],
         "AWS SDK for JavaScript": npm["@aws-sdk/client-kms"],
@@ -43,6 +44,7 @@ def pinned_versions() -> dict[str, str]:
         "cosign": conda["cosign"],
         "DuckDB": conda["duckdb-cli"],
         "ethers": npm["ethers"],
+        "iam-rolesanywhere-session": make["anywhere"],
         "Kubernetes": conda["kubernetes-server"],
         "MongoDB, client-side encryption": pypi["pymongocrypt"],
         "OpenTofu": conda["opentofu"],

@@ -57,8 +57,6 @@ def test_without_its_program(): pytest.skip("no program")
 def test_known_to_fail(): assert False
 @pytest.mark.needs_host
 def test_without_root(): pytest.skip("needs root")
-@pytest.mark.inapplicable_if(True, reason="for another Python")
-def test_inapplicable(): assert False
 """
 EXAMPLES = """
 import os, random
@@ -116,14 +114,13 @@ def pytest_commands_of(script):
     ):
         make = ["make", "--dry-run", *shlex.split(arguments)]
         commands += subprocess.check_output(make, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True).splitlines()
-    return [command for command in commands if re.search(r"-m (pytest|tests\.compiled\.run) ", command)]
+    return [command for command in commands if "-m pytest " in command]
 
 
 def test_automation_runs_every_tier_without_skips():
     commands = pytest_commands_of(".ci/run") + pytest_commands_of(".github/workflows/nightly.yml")
     assert [command for command in commands if "--no-skips" not in command] == []
     assert set(re.findall(r"--tier (\w+)", " ".join(commands))) == set(Tier) - {Tier.INTEGRATIONS}
-    assert any(" tests/compiled " in command for command in commands)
     [integrations] = [one for one in pytest_commands_of(".github/workflows/weekly.yml") if " tests/integrations" in one]
     assert "--no-skips" in integrations
 
@@ -144,7 +141,7 @@ def test_size_does_not_decide_whether_a_test_exists_or_is_skipped():
             continue
         for node in ast.walk(ast.parse(source)):
             match node:
-                case ast.Call(func=ast.Attribute(attr="skipif" | "inapplicable_if"), args=[condition, *_]):
+                case ast.Call(func=ast.Attribute(attr="skipif"), args=[condition, *_]):
                     pass
                 case ast.If(test=condition) if re.search(r"def test_|pytest\.skip", ast.unparse(node)):
                     pass

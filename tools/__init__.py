@@ -1,4 +1,4 @@
-"""Generators of code and docs, which `make api` runs. They aren't installed with the package.
+"""The tools of `make api`, `make docs`, `make package` and `make release`. They aren't installed with the package.
 
 describe_api.py      converts botocore's API models to kms_api.txt, iam_api.txt and sts_api.txt
 api.py               the model of an API, and the format of those files
@@ -10,5 +10,10 @@ sync_methods.py      client/sync_operations.py: the blocking methods
 client_reference.py  docs/reference/client.md
 docs_page.py         docs/reference/api.md
 settings_page.py     docs/reference/configuration.md
-metrics_table.py     the table of metrics in docs/operate/monitoring.md
+metrics_table.py     the table of metrics in docs/reference/metrics.md
+python_runtime.py    lays out the pinned Python
+tree.py              adds Keycluster and its libraries, which gives the self-contained tree
+package.py           packs the tree as a tarball and as a Debian package
+sbom.py              lists the content of a tree
+release.py           builds all files of a release, reproducibly
 """

@@ -26,7 +26,8 @@ _PAGE: Final = """\
 # CLI reference
 
 This page lists every `keycluster` command. `keycluster help COMMAND` prints the same information, and
-`keycluster --version` prints the release and the Git commit that it was built from.
+`keycluster --version` prints the release and the Git commit that it was built from. With `--json` it adds the versions
+of Python and its libraries.
 Commands marked "Linux only" run a node or need its code; unmarked ones are also written for
 [macOS and Windows](files.md#macos-and-windows).
 

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from keycluster import hsm
-from keycluster.cluster.wire import access, admin, custody, hsm_clusters, nodes, trail
+from keycluster.cluster.wire import access, admin, custody, dry_runs, hsm_clusters, key_materials, nodes, trail
 from tools.sync_methods import async_methods, find_class
 
 HANDWRITTEN: Final = (
@@ -17,12 +17,14 @@ HANDWRITTEN: Final = (
     "client/sync_client.py",
     "client/credentials.py",
     "client/endpoints.py",
+    "client/ciphertexts.py",
     "client/errors.py",
     "client/nodes.py",
     "client/private_keys.py",
     "client/envelope/data_keys.py",
     "client/envelope/format.py",
     "client/envelope/results.py",
+    "cluster/wire/rolesanywhere.py",
 )
 """The modules that are read from the checkout. The others come from the same run of the generator."""
 
@@ -36,7 +38,8 @@ and the [types](#types) from `keycluster`, and the [errors](#errors) from `keycl
 and [its types, errors and functions](#hsm-types-errors-and-functions) from `keycluster.hsm`.
 
 [KeyClient](#keyclient) · [SyncKeyClient](#synckeyclient) · [KMS and region operations](#kms-and-region-operations) ·
-[IAM operations](#iam-operations) · [STS operations](#sts-operations) · [HsmClient](#hsmclient)
+[IAM operations](#iam-operations) · [STS operations](#sts-operations) ·
+[Roles Anywhere operations](#roles-anywhere-operations) · [HsmClient](#hsmclient)
 """
 _OPERATIONS: Final = """\
 Methods and arguments have boto3's names in snake_case; [aws-compatibility.md](aws-compatibility.md) lists the
@@ -49,6 +52,12 @@ _SERVICES: Final = (
     ("KMS and region operations", "operations", "Operations", _OPERATIONS),
     ("IAM operations", "iam", "IamOperations", "These are methods of `client.iam`.\n"),
     ("STS operations", "sts", "StsOperations", "These are methods of `client.sts`.\n"),
+    (
+        "Roles Anywhere operations",
+        "rolesanywhere",
+        "RolesAnywhereOperations",
+        "These are methods of `client.rolesanywhere`.\n",
+    ),
 )
 _TYPES: Final = (
     ("endpoints", "Endpoints"),
@@ -57,15 +66,26 @@ _TYPES: Final = (
     ("endpoints", "EndpointsFile"),
     ("credentials", "AssumeRole"),
     ("credentials", "WebIdentity"),
+    ("credentials", "CertificateLogin"),
     ("credentials", "BotocoreChain"),
     ("credentials", "CredentialProvider"),
     ("credentials", "FetchedCredentials"),
     ("envelope/data_keys", "DataKeyCacheLimits"),
     ("envelope/results", "EnvelopeResult"),
     ("envelope/format", "Suite"),
+    ("ciphertexts", "CiphertextKey"),
     ("nodes", "NodeStatistics"),
 )
-_OWN_TYPES: Final[tuple[ModuleType, ...]] = (admin, custody, hsm_clusters, access, nodes, trail)
+_OWN_TYPES: Final[tuple[ModuleType, ...]] = (
+    admin,
+    custody,
+    hsm_clusters,
+    access,
+    key_materials,
+    nodes,
+    trail,
+    dry_runs,
+)
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -87,9 +107,10 @@ def write_client_reference(sources: Mapping[str, str]) -> str:
     parts.append("## Types\n")
     for module, name in _TYPES:
         parts += _type(find_class(sources[f"client/{module}.py"], name))
-    [read] = [node for node in ast.parse(sources["client/endpoints.py"]).body if _is_named(node, "read_endpoints")]
-    assert isinstance(read, ast.FunctionDef)
-    parts += _function(read, read.name)
+    for module, name in (("endpoints", "read_endpoints"), ("ciphertexts", "inspect_ciphertext")):
+        [function] = [node for node in ast.parse(sources[f"client/{module}.py"]).body if _is_named(node, name)]
+        assert isinstance(function, ast.FunctionDef)
+        parts += _function(function, name)
     parts += _private_keys(sources["client/private_keys.py"])
     parts += _errors(sources["client/errors.py"])
     parts += _hsm()

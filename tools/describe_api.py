@@ -13,6 +13,23 @@ from keycluster.cluster.schema.operation import Service
 from keycluster.cluster.schema.operations import OPERATIONS
 from tools.api import TITLES, Api, Member, Operation, Type, api_file, write_api
 
+SERVED_PROTOCOLS = {
+    **dict.fromkeys(("kms", "cloudtrail", "resourcegroupstaggingapi"), ("json", "smithy-rpc-v2-cbor")),
+    **dict.fromkeys(("iam", "sts"), ("query",)),
+}
+"""By botocore's name of each service in `node/kms/serving/api/aws_services.py`."""
+
+
+def unserved_protocols(loader: Loader) -> list[str]:
+    """Describes the services whose models prefer a protocol that isn't served. Some SDKs use only the first one."""
+    models = {name: loader.load_service_model(name, "service-2")["metadata"] for name in SERVED_PROTOCOLS}
+    first = {name: model.get("protocols", [model["protocol"]])[0] for name, model in models.items()}
+    return [
+        f"{name} now prefers {one}, which isn't served"
+        for name, one in first.items()
+        if one not in SERVED_PROTOCOLS[name]
+    ]
+
 
 def installed_api(service: str) -> Api:
     """Returns all of KMS's API, or for another service only the operations in the catalogue.
@@ -87,5 +104,7 @@ def _used(shapes: dict[str, Any], names: Iterable[str]) -> set[str]:
 
 
 if __name__ == "__main__":
+    if unserved := unserved_protocols(Loader()):
+        raise SystemExit("\n".join(unserved))
     for service, title in TITLES.items():
         api_file(service).write_text(write_api(installed_api(service), title))

@@ -15,9 +15,10 @@ _OF_OTHER_AWS_SERVICES: Final = ("GetResources", "LookupEvents")
 _PAGE: Final = """\
 # Operations
 
-A region supports {aws} of AWS KMS's {all} operations, {iam} of AWS IAM's and {sts} of AWS STS's.
-It adds {own} more: {operators} for operators, the rest for finding keys, HSM clusters, access control, the audit trail
-and node discovery. The AWS API also serves CloudTrail's DescribeTrails and ListPublicKeys, which
+A region supports {aws} of AWS KMS's {all} operations, {iam} of AWS IAM's, {sts} of AWS STS's and
+{roles_anywhere} of IAM Roles Anywhere's. It adds {own} more: {operators} for operators, the rest for finding keys,
+HSM clusters, access control, the audit trail and node discovery.
+The AWS API also serves CloudTrail's DescribeTrails and ListPublicKeys, which
 `aws cloudtrail validate-logs` needs.
 
 | kind | how it runs |
@@ -62,6 +63,7 @@ def write_docs_page(api: Api, operations: Sequence[Operation]) -> str:
         all=len(api.operations),
         iam=by_service[Service.IAM],
         sts=by_service[Service.STS],
+        roles_anywhere=by_service[Service.ROLES_ANYWHERE],
         own=by_service[Service.KEYCLUSTER],
         operators=sum(operation.plane is Plane.OPERATOR for operation in operations),
         rows="\n".join(map(_row, operations)),

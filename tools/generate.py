@@ -13,7 +13,7 @@ from keycluster.cluster.schema.operation import Service
 from keycluster.cluster.schema.operations import OPERATIONS
 from tools.api import TITLES, api_file, read_api
 from tools.cli_reference import write_cli_reference
-from tools.client_methods import write_client_methods, write_service_methods
+from tools.client_methods import write_client_methods, write_roles_anywhere_methods, write_service_methods
 from tools.client_reference import HANDWRITTEN, write_client_reference
 from tools.docs_page import write_docs_page
 from tools.metrics_table import write_metrics_page
@@ -24,7 +24,7 @@ from tools.wire_types import write_wire_types
 ROOT: Final = Path(__file__).parent.parent
 
 
-def generate() -> dict[str, str]:
+def generate(*, only_wire_types: bool = False) -> dict[str, str]:
     """Returns the content of each generated file, keyed by its path in the repository."""
     apis = {service: read_api(api_file(service).read_text()) for service in TITLES}
     operations = {
@@ -37,13 +37,15 @@ def generate() -> dict[str, str]:
     if unknown:
         raise ValueError(f"the catalogue has operations that AWS doesn't have: {', '.join(unknown)}")
     kms = apis["kms"]
-    files = {
-        "cluster/wire/operations.py": write_wire_types(kms, names["kms"]),
-        "client/operations.py": write_client_methods(kms, [*operations[Service.KMS], *operations[Service.KEYCLUSTER]]),
-    }
+    files = {"cluster/wire/operations.py": write_wire_types(kms, names["kms"])}
     for service in (Service.IAM, Service.STS):
         files[f"cluster/wire/{service}.py"] = write_wire_types(apis[service], names[service], service)
+    if only_wire_types:
+        return {path: _formatted(source) for path, source in files.items()}
+    files["client/operations.py"] = write_client_methods(kms, operations[Service.KMS] + operations[Service.KEYCLUSTER])
+    for service in (Service.IAM, Service.STS):
         files[f"client/{service}.py"] = write_service_methods(apis[service], operations[service], service)
+    files["client/rolesanywhere.py"] = write_roles_anywhere_methods(kms, operations[Service.ROLES_ANYWHERE])
     sources = files | {path: (ROOT / path).read_text() for path in HANDWRITTEN}
     files["client/sync_operations.py"] = write_sync_methods(sources)
     return {path: _formatted(source) for path, source in files.items()} | {
@@ -64,5 +66,6 @@ def _formatted(source: str) -> str:
 
 
 if __name__ == "__main__":
-    for path, text in generate().items():
-        (ROOT / path).write_text(text)
+    for only_wire_types in (True, False):  # Generating the rest imports the wire types, which may be broken.
+        for path, text in generate(only_wire_types=only_wire_types).items():
+            (ROOT / path).write_text(text)

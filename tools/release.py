@@ -1,8 +1,8 @@
 """Builds the files of a release from the checkout's commit, for `make release`.
 
-Two builds of one commit give identical files if they use the same versions of the system's `TOOLCHAIN` and of Helm, and
-the same Python at the same path. To keep the rest of the machine out, the sources come from `git archive`, the Python
-tools from lock files, all dates from the commit, and only variables for reaching a package index from the environment.
+Two builds of one commit give identical files if they use the same versions of the system's `TOOLCHAIN` and of Helm. To
+keep the rest of the machine out, the sources come from `git archive`, the tools and the bundled Python from lock files,
+all dates from the commit, and only variables for reaching a package index from the environment.
 
 It runs before anything is installed, and so imports only the standard library.
 """
@@ -15,7 +15,6 @@ import os
 import shutil
 import subprocess
 import sys
-import sysconfig
 import tarfile
 import tempfile
 from collections.abc import Mapping
@@ -23,12 +22,13 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
-TOOLCHAIN: Final = ("binutils", "dpkg", "gcc", "libc6-dev", "liblzma5", "zlib1g")
+TOOLCHAIN: Final = ("dpkg", "liblzma5", "zlib1g")
 """The Debian packages whose versions can change the result. The SBOM records them."""
 INDEX_VARIABLES: Final = (
     *("HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "SSL_CERT_DIR", "SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"),
     *("PIP_CONFIG_FILE", "PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "PIP_CERT", "PIP_TRUSTED_HOST", "PIP_PROXY"),
     *("PIP_FIND_LINKS", "PIP_NO_INDEX", "PIP_DEFAULT_TIMEOUT", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"),
+    "CONDA_FORGE_URL",
 )
 STEP_S_MAX: Final = 3_600
 
@@ -61,8 +61,6 @@ def _check_machine() -> str:
         sys.exit("error: build a release on Debian or Ubuntu")
     if missing := sorted({*TOOLCHAIN} - {*_installed_packages()}):
         sys.exit(f"error: packages are missing. Run: apt-get install {' '.join(missing)}")
-    if not Path(sysconfig.get_path("include"), "Python.h").exists():
-        sys.exit(f"error: the compiled wheel needs the C headers of {sys.executable}")
     return shutil.which("helm") or sys.exit("error: the chart needs `helm` on the PATH: see https://helm.sh")
 
 
@@ -89,19 +87,18 @@ def build(directory: Path, *, helm: str, revision: str) -> Path:
     step("creating a virtual environment", sys.executable, "-m", "venv", tools.parent)
     pip = (python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", "--require-hashes")
     step("installing the pinned tools", *pip, "-r", "deploy/release.lock", "-r", "deploy/extras.lock")
-    step("building the source distribution", python, "-m", "build", "--quiet", "--sdist", "--no-isolation")
+    building = ("-m", "build", "--quiet", "--no-isolation", "--sdist", "--wheel")
+    step("building the source distribution and the wheel", python, *building)
     step("building the chart", helm, "package", "--destination", dist, "deploy/helm/keycluster")
-    make = ("make", "package", f"BIN={tools}", "INSTALLED=", f"REVISION={revision}")
-    step("building the wheels and the Debian package, which takes minutes", *make)
-    [package] = dist.glob("*.deb")
-    # The package `gcc` only selects a compiler, and keeps its version when that compiler is updated.
-    installed = _installed_packages() | {"gcc": _run("gcc", "--version", environment=environment).splitlines()[0]}
+    [wheel] = dist.glob("*.whl")
+    packaging = ("-m", "tools.package", "--wheel", wheel, "--revision", revision, "--architectures", "amd64", "arm64")
+    step("building the tarballs and the Debian packages", python, *packaging)
+    installed = _installed_packages()
     inputs = [f"commit={commit}", f"helm={_run(helm, 'version', '--short')}"]
     inputs += [f"{name}={installed[name]}" for name in TOOLCHAIN]
-    inputs += [f"python={sys.version}", f"python-path={Path(sys.executable).resolve()}"]
-    step("writing the SBOM", python, "-m", "tools.sbom", package, *inputs)
-    for wheel in source.glob("wheels/keycluster-*.whl"):
-        shutil.copy(wheel, dist)
+    inputs.append(f"python={sys.version}")
+    for package in sorted(dist.glob("*.deb")):
+        step(f"writing the SBOM of {package.name}", python, "-m", "tools.sbom", package, *inputs)
     for archive in (*dist.glob("*.tar.gz"), *dist.glob("*.tgz")):
         normalise_archive(archive, date=int(date))
     sums = [f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in sorted(dist.iterdir())]

@@ -21,8 +21,21 @@ from keycluster.client.envelope.format import FRAME_BYTES_DEFAULT, Suite
 from keycluster.client.envelope.results import EnvelopeResult, Progress
 from keycluster.client.iam import IamOperations
 from keycluster.client.operations import Operations
+from keycluster.client.rolesanywhere import RolesAnywhereOperations
 from keycluster.client.sts import StsOperations
-from keycluster.cluster.wire import access, admin, custody, hsm_clusters, iam, nodes, sts, trail
+from keycluster.cluster.wire import (
+    access,
+    admin,
+    custody,
+    hsm_clusters,
+    iam,
+    key_materials,
+    dry_runs,
+    nodes,
+    rolesanywhere,
+    sts,
+    trail,
+)
 from keycluster.cluster.wire import operations as wire
 '''
 _ENVELOPE_CLASS: Final = '''
@@ -35,6 +48,7 @@ _MIRRORED: Final = (
     ("operations", "Operations", "wire"),
     ("iam", "IamOperations", "iam"),
     ("sts", "StsOperations", "sts"),
+    ("rolesanywhere", "RolesAnywhereOperations", "rolesanywhere"),
 )
 """The async classes to mirror: each one's module, its name, and the import name of its request and response types."""
 _FORWARDED: Final = ("source", "sink", "progress")
@@ -67,10 +81,10 @@ def write_sync_methods(sources: Mapping[str, str]) -> str:
 
 def _method(method: ast.AsyncFunctionDef, source: str, run: str, types: str) -> str:
     parameters = copy.deepcopy(method.args)
-    names = []
+    names, has_sink = [], "sink" in ast.unparse(parameters)
     for parameter in (*parameters.args[1:], *parameters.kwonlyargs):
         names.append(parameter.arg)
-        if parameter.arg in ("source", "sink"):  # A blocking method doesn't accept async files.
+        if parameter.arg in ("source", "sink") and has_sink:  # A blocking method doesn't accept async files.
             parameter.annotation = ast.Name(parameter.arg.capitalize())
     assert method.returns is not None
     signature = f"({ast.unparse(parameters)}) -> {ast.unparse(method.returns)}".replace("wire.", f"{types}.")

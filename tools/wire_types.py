@@ -69,7 +69,7 @@ _IDENTITY_HEAD: Final = '''\
 """Requests and responses of AWS {name}, for the supported operations (API version {version}).
 
 They are built like those of KMS in operations.py. In the AWS API, requests are form-encoded and responses are XML
-(`node/api/query_protocol.py`). `cluster/schema/iam/` lists the fields that are rejected.
+(`node/kms/serving/api/query_protocol.py`). `cluster/schema/iam/` lists the fields that are rejected.
 """
 
 from typing import Annotated

@@ -27,9 +27,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: | # Earlier releases run on the first, and the last is the default.
-            3.11
-            3.15
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: requirements.lock
       - uses: ./.github/actions/gcc

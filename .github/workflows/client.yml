@@ -62,4 +62,4 @@ jobs:
           python-version-file: .python-version
       - run: make demo
       - name: Run the README's quick start and the pytest fixtures
-        run: .venv/bin/python -m pytest --no-skips --tier slow tests/region/test_laptop.py
+        run: .venv/bin/python -m pytest --no-skips --tier slow tests/region/dev/test_laptop.py

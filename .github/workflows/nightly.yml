@@ -44,7 +44,7 @@ jobs:
       - uses: actions/setup-go@v6
         with:
           go-version: "1.27"
-          cache-dependency-path: tests/region/sdks/*/go.sum
+          cache-dependency-path: tests/region/clients/sdks/*/go.sum
       - uses: actions/setup-node@v6
         with:
           node-version: 26

@@ -37,18 +37,15 @@ jobs:
 
   packages:
     needs: version
+    # Each machine builds both architectures, and the draft is refused if the two builds differ.
     strategy:
       matrix:
-        system: [debian12, debian13]
-        architecture: [amd64, arm64]
         include:
-          - {system: debian12, image: "python:3.15-bookworm"}
-          - {system: debian13, image: "python:3.15-trixie"}
           - {architecture: amd64, runner: ubuntu-24.04}
           - {architecture: arm64, runner: ubuntu-24.04-arm}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
-    container: ${{ matrix.image }} # The Debian package needs this C library, and Python in /usr/local.
+    container: python:3.15-trixie
     env:
       DEBIAN_FRONTEND: noninteractive
       LANG: C.UTF-8
@@ -56,7 +53,7 @@ jobs:
       - name: Install the build tools
         run: |
           apt-get update
-          apt-get install --yes build-essential ca-certificates git
+          apt-get install --yes ca-certificates git make
           git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
       - uses: actions/checkout@v5
         with:
@@ -64,22 +61,14 @@ jobs:
       - uses: azure/setup-helm@v5
         with:
           version: v4.2.0
-      - run: make release REVISION=1.${{ matrix.system }}
+      - run: make release
       - name: Check that the package installs and starts
         run: |
-          apt-get install --yes ./dist/release/*.deb
+          apt-get install --yes ./dist/release/*_${{ matrix.architecture }}.deb
           keycluster --version
-      # Another compiler or zlib gives other files of the same names. Debian 12's compiled wheel fits later C libraries.
-      - name: Leave the files that fit every system to Debian 12's build
-        id: trim
-        if: matrix.system != 'debian12'
-        run: |
-          cd dist/release
-          rm -- *.whl *.tar.gz *.tgz
-          sha256sum keycluster* > SHA256SUMS
       - uses: actions/upload-artifact@v6
         with:
-          name: packages-${{ matrix.system }}-${{ matrix.architecture }}
+          name: packages-${{ matrix.architecture }}
           path: dist/release/
           if-no-files-found: error
 
@@ -158,7 +147,6 @@ jobs:
     needs: [version, draft]
     strategy:
       matrix:
-        system: [debian12, debian13]
         architecture: [amd64, arm64]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
@@ -167,13 +155,16 @@ jobs:
       contents: read
       id-token: write
     env:
-      PACKAGE: keycluster_${{ needs.version.outputs.version }}-1.${{ matrix.system }}_${{ matrix.architecture }}
+      TARBALL: keycluster-${{ needs.version.outputs.version }}-linux-${{ matrix.architecture }}.tar.xz
+      PACKAGE: keycluster_${{ needs.version.outputs.version }}-1_${{ matrix.architecture }}
     steps:
       - uses: actions/download-artifact@v7
         with:
-          name: packages-${{ matrix.system }}-${{ matrix.architecture }}
-      - name: Attest the package's SBOM
+          name: packages-${{ matrix.architecture }}
+      - name: Attest the SBOM of the package and the tarball
         uses: actions/attest@v4
         with:
-          subject-path: ${{ env.PACKAGE }}.deb
+          subject-path: |
+            ${{ env.PACKAGE }}.deb
+            ${{ env.TARBALL }}
           sbom-path: ${{ env.PACKAGE }}.cdx.json

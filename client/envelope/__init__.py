@@ -4,6 +4,7 @@ The messages are those of the AWS Encryption SDK, format version 2, so AWS's own
 
 format.py      the header's fields, their encoding, and all limits
 keys.py        key derivation, key commitment, header authentication and signatures
+hashing.py     the hash of a signed message, in a thread
 encryptor.py   incremental encryption, without I/O
 decryptor.py   incremental decryption, without I/O
 data_keys.py   the optional data key cache

@@ -20,8 +20,10 @@ import anyio
 from keycluster.client.envelope.format import Suite, encode_context
 from keycluster.client.errors import KeyclusterError
 from keycluster.client.redaction import SecretBytes
+from keycluster.client.related_keys import is_alias
+from keycluster.cluster.wire.arn import account_of
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # A dataclass evaluates its fields' annotations, which would trigger a lazy import.
     from cryptography.hazmat.primitives.asymmetric import ec
 
 USES_MAX: Final = 1 << 32  # AWS's limit.
@@ -96,6 +98,13 @@ class _CacheEntry:
     data_key: DataKey
     """The data key without its plaintext."""
     allowance: _Allowance
+    named: str
+    """The KMS key, as the caller named it."""
+
+    def is_under(self, alias: str) -> bool:
+        """Whether the caller named this alias. A name without an ARN matches in every account."""
+        name = _last_field(alias)
+        return _last_field(self.named) == name and account_of(alias) in ("", account_of(self.data_key.key_arn))
 
 
 @dataclass(slots=True)
@@ -103,6 +112,7 @@ class _Request:
     """A request for a data key that is in flight."""
 
     allowance: _Allowance
+    named: str
     done: anyio.Event = field(default_factory=anyio.Event)
     outcome: DataKey | KeyclusterError | None = None
     """It stays None if the call that made the request is cancelled."""
@@ -134,7 +144,7 @@ class DataKeyCache:
         if plaintext_bytes is None or plaintext_bytes > self._limits.bytes_max:
             return await ask()
         place = ("encrypt", key_id, suite, _digest(context))
-        return await self._get(place, ask, self._limits.uses_max, plaintext_bytes)
+        return await self._get(place, key_id, ask, self._limits.uses_max, plaintext_bytes)
 
     async def to_decrypt(
         self,
@@ -156,10 +166,15 @@ class DataKeyCache:
             return DataKey(await ask(), b"", key_arn, {}, None)
 
         place = ("decrypt", key_arn, alias, sha256(ciphertext).digest(), _digest(context))
-        return (await self._get(place, decrypt, math.inf, 0)).plaintext
+        return (await self._get(place, alias or key_arn, decrypt, math.inf, 0)).plaintext
 
     async def _get(
-        self, place: tuple[object, ...], ask: Callable[[], Awaitable[DataKey]], uses_max: float, plaintext_bytes: int
+        self,
+        place: tuple[object, ...],
+        named: str,
+        ask: Callable[[], Awaitable[DataKey]],
+        uses_max: float,
+        plaintext_bytes: int,
     ) -> DataKey:
         while True:
             entry, request, now = self._entries.get(place), self._requests.get(place), self._now()
@@ -171,7 +186,7 @@ class DataKeyCache:
                 left = _Allowance(
                     now + self._limits.seconds_max, uses_max - 1, self._limits.bytes_max - plaintext_bytes
                 )
-                return await self._request(place, ask, left)
+                return await self._request(place, ask, _Request(left, named))
             await request.done.wait()
             if isinstance(request.outcome, KeyclusterError):  # Asking in turn would add up the callers' timeouts.
                 raise deepcopy(request.outcome)
@@ -179,19 +194,18 @@ class DataKeyCache:
                 return request.outcome
 
     async def _request(
-        self, place: tuple[object, ...], ask: Callable[[], Awaitable[DataKey]], allowance: _Allowance
+        self, place: tuple[object, ...], ask: Callable[[], Awaitable[DataKey]], request: _Request
     ) -> DataKey:
-        request = self._requests[place] = _Request(allowance)
+        self._requests[place] = request
         try:
             data_key = request.outcome = await ask()
         except KeyclusterError as error:
             request.outcome = deepcopy(error)  # Each caller adds its own notes.
             raise
         else:
-            if self._requests.get(place) is request:  # Otherwise it is used up, or the cache has been cleared.
-                self._keep(
-                    place, _CacheEntry(bytearray(data_key.plaintext), replace(data_key, plaintext=b""), allowance)
-                )
+            if self._requests.get(place) is request:  # Otherwise it is used up, or has been evicted.
+                secret, rest = bytearray(data_key.plaintext), replace(data_key, plaintext=b"")
+                self._keep(place, _CacheEntry(secret, rest, request.allowance, request.named))
             return data_key
         finally:
             if self._requests.get(place) is request:
@@ -217,11 +231,33 @@ class DataKeyCache:
             for place in [place for place, entry in self._entries.items() if now >= entry.allowance.ends]:
                 self._drop(place)
 
+    def evict(self, key: str) -> int:
+        """Overwrites and removes one KMS key's data keys, and returns their number. See `KeyClient.evict_data_keys`."""
+        arns = [one.data_key.key_arn for one in self._entries.values() if one.is_under(key)] if is_alias(key) else [key]
+        key_ids = set(map(_key_id, arns))
+        # A response that is in flight may be older than the eviction's cause. Only it will show an alias's key.
+        for place, request in list(self._requests.items()):
+            if is_alias(request.named) or _key_id(request.named) in key_ids:
+                del self._requests[place]
+        places = [place for place, entry in self._entries.items() if _key_id(entry.data_key.key_arn) in key_ids]
+        for place in places:
+            self._drop(place)
+        return len(places)
+
     def clear(self) -> None:
         """Overwrites and removes all data keys."""
         self._requests.clear()
         for place in list(self._entries):
             self._drop(place)
+
+
+def _last_field(key: str) -> str:
+    return key.rpartition(":")[2]
+
+
+def _key_id(key: str) -> str:
+    """Related multi-Region keys have the same id, and each can decrypt the others' data keys."""
+    return _last_field(key).removeprefix("key/")
 
 
 def _digest(context: Mapping[str, str]) -> bytes:

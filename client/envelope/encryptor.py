@@ -5,10 +5,10 @@ from collections.abc import Mapping
 
 from keycluster.client.envelope.format import (
     FRAME_BYTES_MAX,
+    FRAME_OVERHEAD,
     FRAMES_MAX,
     LAST_FRAME,
     MESSAGE_ID_BYTES,
-    NONCE_BYTES,
     TAG_BYTES,
     ContentType,
     EncryptedDataKey,
@@ -20,8 +20,6 @@ from keycluster.client.envelope.format import (
 )
 from keycluster.client.envelope.keys import MessageKeys, Signer
 from keycluster.client.errors import EnvelopeError
-
-_FRAME_OVERHEAD = 4 + NONCE_BYTES + TAG_BYTES  # Sequence number ‖ nonce ‖ … ‖ tag.
 
 
 class MessageEncryptor:
@@ -67,12 +65,10 @@ class MessageEncryptor:
         count = len(content) // self._frame_bytes
         if self._sequence + count >= FRAMES_MAX:
             raise EnvelopeError(f"a message has at most {FRAMES_MAX} frames: increase frame_bytes")
-        encrypted = bytearray(count * (self._frame_bytes + _FRAME_OVERHEAD))
+        encrypted = bytearray(count * (self._frame_bytes + FRAME_OVERHEAD))
         with memoryview(content) as source, memoryview(encrypted) as target:
             for index in range(count):
-                self._frame(
-                    source[index * self._frame_bytes :], target[index * (self._frame_bytes + _FRAME_OVERHEAD) :]
-                )
+                self._frame(source[index * self._frame_bytes :], target[index * (self._frame_bytes + FRAME_OVERHEAD) :])
         self._rest = content[count * self._frame_bytes :]
         frames = encrypted.take_bytes()
         if self._signer is not None:

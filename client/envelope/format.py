@@ -10,9 +10,10 @@ Source: https://docs.aws.amazon.com/encryption-sdk/latest/developer-guide/messag
 
 import struct
 from collections.abc import Mapping
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import NoReturn
+
+from msgspec import Struct
 
 from keycluster.client.errors import EnvelopeError
 
@@ -32,6 +33,7 @@ KEY_PART_BYTES_MAX = 8192  # For provider, provider info and encrypted key each.
 FRAME_BYTES_DEFAULT = 64 * 1024  # AWS's 4 KiB would end at 2^32 frames = 16 TiB; this ends at 256 TiB, and is quicker.
 FRAME_BYTES_MAX_DEFAULT = 32 * 1024 * 1024  # A whole frame is held in memory until its tag has verified.
 FRAME_BYTES_MAX = 0x7FFF_FFFF  # AWS's limit.
+FRAME_OVERHEAD = 4 + NONCE_BYTES + TAG_BYTES  # Of a regular frame: sequence number ‖ nonce ‖ … ‖ tag.
 FRAMES_MAX = 0xFFFF_FFFE  # 0xFFFFFFFF in place of a sequence number marks the last frame.
 
 
@@ -51,15 +53,13 @@ class ContentType(IntEnum):
     FRAMED = 2
 
 
-@dataclass(frozen=True, slots=True)
-class EncryptedDataKey:
+class EncryptedDataKey(Struct, frozen=True):
     provider: bytes
     provider_info: bytes  # For aws-kms the ARN of the key.
     ciphertext: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Header:
+class Header(Struct, frozen=True):
     suite: Suite
     message_id: bytes
     context: Mapping[str, str]  # With the reserved public key.

@@ -7,7 +7,8 @@ client, the calling thread takes the place of the workers.
 
 import base64
 import binascii
-from collections.abc import Awaitable, Callable, Mapping
+import time
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Protocol
 
@@ -44,7 +45,10 @@ from keycluster.client.redaction import SecretBytes
 from keycluster.client.related_keys import are_related, is_alias
 from keycluster.cluster.wire.operations import DecryptResponse, GenerateDataKeyResponse
 
-PORTION_BYTES = 1024 * 1024  # A thread hop costs 0.1 ms; a portion takes 1.5 ms, or 0.3 ms without a signature.
+PORTION_BYTES = 1024 * 1024
+HOP_S = 0.02
+"""How long a worker copies between blocking files before it returns for progress reports and cancellation. A hop for
+each chunk would cost a tenth of the time."""
 
 
 class DataKeys(Protocol):
@@ -203,46 +207,46 @@ async def decrypt_text(
 
 
 class _StreamCopier:
-    """Copies chunks from a source through a transform to a sink, in one thread hop each if both files are blocking."""
+    """Copies chunks from a source through a transform to a sink."""
 
     def __init__(self, source: FileAdapter, sink: FileAdapter, progress: Progress | None) -> None:
         self._source = source
         self._sink = sink
         self._progress = progress
+        self._is_exhausted = False
         self.bytes_read = 0
         self.bytes_written = 0
 
     async def run(self, step: Callable[[bytes], bytes]) -> None:
         """Copies chunks until the source is exhausted."""
-        one_hop = not (self._source.is_async or self._sink.is_async)
-        move: Callable[[], Awaitable[bool]] = self._move_in_thread(step) if one_hop else self._move_awaiting(step)
-        while await move():
-            self._report()
+        if self._source.is_async or self._sink.is_async:
+            while portion := await self._read():
+                await self.write(await in_thread(partial(step, portion)))
+                self._report(self.bytes_read)
+        else:
+            while not self._is_exhausted:
+                for bytes_read in await in_thread(partial(self._copy_blocking, step)):
+                    self._report(bytes_read)
 
-    def _move_in_thread(self, step: Callable[[bytes], bytes]) -> Callable[[], Awaitable[bool]]:
-        def work() -> bool:
-            portion = self._source.read_blocking(PORTION_BYTES)
+    def _copy_blocking(self, step: Callable[[bytes], bytes]) -> list[int]:
+        """Copies chunks while the source keeps up, for about `HOP_S`. Returns the progress after each."""
+        progress: list[int] = []
+        deadline = time.monotonic() + HOP_S
+        while portion := self._source.read_blocking(PORTION_BYTES):
             self.bytes_read += len(portion)
-            made = step(portion) if portion else b""
-            self._sink.write_blocking(made)
+            self._sink.write_blocking(made := step(portion))
             self.bytes_written += len(made)
-            return bool(portion)
-
-        return lambda: in_thread(work)
-
-    def _move_awaiting(self, step: Callable[[bytes], bytes]) -> Callable[[], Awaitable[bool]]:
-        async def move() -> bool:
-            portion = await self._read()
-            if portion:
-                await self.write(await in_thread(lambda: step(portion)))
-            return bool(portion)
-
-        return move
+            progress.append(self.bytes_read)
+            if len(portion) < PORTION_BYTES or time.monotonic() >= deadline:
+                return progress
+            del portion, made  # The next chunk can then reuse their memory.
+        self._is_exhausted = True
+        return progress
 
     async def read(self) -> bytes:
         """Reads a chunk outside `run`. Returns no bytes at the end."""
         portion = await self._read()
-        self._report()
+        self._report(self.bytes_read)
         return portion
 
     async def _read(self) -> bytes:
@@ -260,9 +264,9 @@ class _StreamCopier:
             await in_thread(lambda: self._sink.write_blocking(content))
         self.bytes_written += len(content)
 
-    def _report(self) -> None:
+    def _report(self, bytes_read: int) -> None:
         if self._progress is not None:
-            self._progress(self.bytes_read)
+            self._progress(bytes_read)
 
 
 def _checked_context(given: Mapping[str, str] | None) -> dict[str, str]:

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct
+lazy import tomlkit
 
 from keycluster.client.redaction import hides_locals
 from keycluster.cluster.types import NodeId
@@ -92,8 +93,6 @@ def encode_credentials(
     *, cluster_id: str, user: str, certificate: str, private_key: str, ca: str, members: Sequence[MemberAddress]
 ) -> bytes:
     """Returns the content of a credentials file. `certificate`, `private_key` and `ca` are PEM."""
-    import tomlkit  # noqa: PLC0415  # Applications only read this file.
-
     # OpenSSL takes the first certificate in the file as the client's own, and needs each block to start a line.
     blocks = {
         name: tomlkit.string(f"\n{pem.strip()}\n", multiline=True, escape=False)

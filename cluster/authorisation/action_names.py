@@ -12,12 +12,18 @@ from keycluster.cluster.schema.operations import OPERATIONS
 ACTIONS: Final = frozenset(
     action for one in OPERATIONS.values() for action in (one.action, one.destination_action) if action
 )
-_WITHOUT_OPERATION: Final = ("iam:PassRole", "sts:TagSession", "cloudtrail:DescribeTrails", "cloudtrail:ListPublicKeys")
+_WITHOUT_OPERATION: Final = (
+    "iam:PassRole",
+    "sts:SetSourceIdentity",
+    "sts:TagSession",
+    "cloudtrail:DescribeTrails",
+    "cloudtrail:ListPublicKeys",
+)
 _ONLY_AT_AWS: Final = "kms:SynchronizeMultiRegionKey"
 """AWS's policies name it. AWS synchronises replicas with it."""
 _BY_LOWER_CASE: Final = {action.lower(): action for action in (*sorted(ACTIONS), *_WITHOUT_OPERATION, _ONLY_AT_AWS)}
-_UNGUARDED: Final = ("sts:GetCallerIdentity", "ListNodes")
-"""No policy decides these, because clients need them to connect."""
+_UNGUARDED: Final = ("sts:GetCallerIdentity", "ListNodes", "SimulateRequests")
+"""No policy decides these. Clients need two to connect, and each request of a dry run is decided by itself."""
 GUARDED_ACTIONS: Final = tuple(
     sorted(
         {action.lower() for action in _WITHOUT_OPERATION}
@@ -35,6 +41,11 @@ _SIMILAR_SERVICES: Final = frozenset({"dms", "fms", "oam", "ram", "ses", "sms", 
 """AWS's services whose prefix is one edit from one of a region's. `fms:TagResource` exists, for example."""
 _COMMON_STEM: Final = "kms:ReEncrypt"
 _PATTERN_CHARACTERS_MAX: Final = 100
+
+
+def proper_case(action: str) -> str:
+    """Returns AWS's spelling of one of `GUARDED_ACTIONS`."""
+    return _BY_LOWER_CASE[action]
 
 
 def intended_action(pattern: str) -> str:

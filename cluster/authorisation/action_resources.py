@@ -1,6 +1,6 @@
 """The types of resource on which each action is authorised. Where a type isn't certain, an action fits more of them.
 
-Source: Service Authorization Reference, "Actions, resources, and condition keys" for AWS KMS, IAM and STS.
+Source: Service Authorization Reference, "Actions, resources, and condition keys" for KMS, IAM, STS and Roles Anywhere.
 """
 
 import re
@@ -18,6 +18,9 @@ _KEY: Final = "kms:key/"
 """A type is a service, and the start of the last part of its ARNs."""
 _ALIAS: Final = "kms:alias/"
 _IDENTITIES: Final = ("iam:", "sts:")
+_ROLES_ANYWHERE: Final = "rolesanywhere:"
+_SERVICES: Final = ("kms:", *_IDENTITIES, _ROLES_ANYWHERE)
+_OF_CERTIFICATES: Final = tuple(f"{_ROLES_ANYWHERE}{noun}/" for noun in ("trust-anchor", "profile", "crl", "subject"))
 _NOUNS: Final = {
     "User": ("iam:user/", "iam:root"),
     "Role": ("iam:role/",),
@@ -36,6 +39,10 @@ def _types(operation: Operation) -> tuple[str, ...]:
         if operation.key_states is None or name == "ListAliases":
             return ()
         return (_KEY, _ALIAS) if name.endswith("Alias") else (_KEY,)
+    if operation.action.startswith(_ROLES_ANYWHERE):
+        if name == "CreateSession":  # Only a guardrail decides it.
+            return _NOUNS["Role"]
+        return () if name.startswith(("Create", "Import")) else _OF_CERTIFICATES
     named = tuple(one for noun, types in _NOUNS.items() if noun in name for one in types)
     return named if named and operation.is_aws else _IDENTITIES
 
@@ -44,14 +51,14 @@ _TYPES: Final = {
     fold(action): _types(operation)
     for operation in OPERATIONS.values()
     for action in (operation.action, operation.destination_action)
-    if action and operation.plane is not Plane.OPERATOR and action.startswith(("kms:", *_IDENTITIES))
+    if action and operation.plane is not Plane.OPERATOR and action.startswith(_SERVICES)
 } | {"iam:passrole": _NOUNS["Role"]}
 _KMS_ACTIONS: Final = tuple(action for action in _TYPES if action.startswith("kms:"))
 
 
 def fit_together(actions: Sequence[str], resources: Sequence[str], meter: Meter) -> bool:
     """Whether a request, here or at AWS, could match one of each of these patterns. Raises OverBudget."""
-    if "*" in resources or not all(fold(action).startswith(("kms:", *_IDENTITIES)) for action in actions):
+    if "*" in resources or not all(fold(action).startswith(_SERVICES) for action in actions):
         return True
     tried: set[str] = set()
     for kind in (one for action in dict.fromkeys(map(fold, actions)) for one in _types_of(action, meter)):
@@ -70,6 +77,8 @@ def _types_of(pattern: str, meter: Meter) -> Iterator[str]:
         yield from _TYPES[pattern]
     elif pattern.startswith(_IDENTITIES):  # AWS has many more of their actions.
         yield from _IDENTITIES
+    elif pattern.startswith(_ROLES_ANYWHERE):
+        yield from (*_OF_CERTIFICATES, *_NOUNS["Role"])
     else:
         matcher = read_actions([pattern], meter)
         matched = [action for action in _KMS_ACTIONS if matcher.matches(action, meter)]

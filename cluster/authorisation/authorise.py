@@ -12,12 +12,15 @@ Actions on the region itself need an operator's access key (`authorise_operator`
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from keycluster.cluster import features
-from keycluster.cluster.authorisation.denials import denial, precedes_resource_policy
+from keycluster.cluster.authorisation.denials import denial, owner_suspended, precedes_resource_policy
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, Reason
+from keycluster.cluster.policies.condition_keys import SUSPENSION
+from keycluster.cluster.policies.deciding import allows_by_name
 from keycluster.cluster.schema.accounts.records import suspended_source
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
@@ -73,17 +76,37 @@ def authorise_on_key(
 ) -> Decision:
     """Returns the decision of `judge_on_key` if it allows the action.
 
-    Otherwise raises AccessDeniedException, or its subclass `HiddenKeyDenied` if the key belongs to another account.
+    Otherwise raises AccessDeniedException. For another account's key, it is `HiddenKeyDenied` or `OwnerSuspended`.
     """
     question, verdict = judge_on_key(subject, action, key, arn=arn, policy=policy, context=context, grant=grant)
     if verdict.allowed:
         return verdict
+    if (if_active := without_suspension(subject, question, verdict)) is not None:
+        # Account rule A9: `*` would let every tenant learn that a customer hasn't paid.
+        is_named = grant() or allows_by_name(if_active, policy, subject.budget.for_decision())
+        if is_named and subject.decide(if_active, policy, grant).allowed:
+            raise owner_suspended(question, verdict)
     if subject.principal.account != key.account and precedes_resource_policy(verdict):
         # The caller's Deny may test the key's tags. Its account may learn that only if it could use the key anyway.
         of_key = Subject(subject.principal, subject.budget).decide(question, policy, grant)
         if not of_key.allowed and of_key.reason is not Reason.NO_IDENTITY_POLICY:
             verdict = of_key
     raise denial(question, verdict, is_trusted=True)
+
+
+def without_suspension(subject: Subject, question: AccessRequest, verdict: Decision) -> AccessRequest | None:
+    """Returns the request as if the key's account were active, or None unless another account's suspension denied it.
+
+    Its decision may only choose the denial's message.
+    """
+    owner, context = question.account, question.context
+    if (
+        verdict.reason is not Reason.SUSPENDED
+        or subject.principal.account == owner
+        or subject.budget.version < features.NAMED_SUSPENSIONS.since
+    ):
+        return None
+    return replace(question, context=lambda *key: () if key == (SUSPENSION, owner) else context(*key))
 
 
 def judge_on(subject: Subject, action: str, resource: str, context: Context) -> tuple[AccessRequest, Decision]:
@@ -159,7 +182,9 @@ def check_confirmed(region: RegionRecord, access_key: AccessKeyRecord | None) ->
 
 
 def check_end(access_key: AccessKeyRecord, now: ClusterTime) -> None:
-    """Raises ExpiredTokenException if the access key belongs to an expired session."""
+    """Raises ExpiredTokenException if the access key has expired, or belongs to an expired session."""
+    if access_key.valid_until and access_key.valid_until <= now:
+        raise ExpiredTokenException("The access key has expired")
     if access_key.expires and access_key.expires <= now:
         raise ExpiredTokenException("The security token included in the request is expired")
 

@@ -2,7 +2,7 @@
 
 The cause of a denial depends on the resource: whether it exists, its policy and, through the caller's own conditions,
 its tags. Only callers of the resource's account are told the cause (security.md, 10). The same
-holds for a suspension and for the guardrail.
+holds for the guardrail, and for a suspension, except for `OwnerSuspended` (account rule A9).
 """
 
 from typing import Final
@@ -23,6 +23,20 @@ _BARRED: Final = (Reason.TOO_MANY_POLICIES, Reason.SESSION_POLICY_DELETED, Reaso
 
 class HiddenKeyDenied(AccessDeniedException):
     """A denial that doesn't reveal whether the key exists. Its latency must not reveal that either."""
+
+
+class OwnerSuspended(AccessDeniedException):
+    """A denial for a caller whom a grant or the key's policy names, and whom only the owner's suspension stops."""
+
+
+def owner_suspended(request: AccessRequest, decision: Decision) -> OwnerSuspended:
+    """A closure has the same message: the account can still be resumed, and its plans aren't the caller's business."""
+    error = OwnerSuspended(
+        f"User: {request.principal.arn} is not authorized to perform: {request.action} on resource: {request.resource} "
+        "because the key's account is suspended"
+    )
+    error.denial = _cause(request, decision, is_trusted=True)
+    return error
 
 
 def denial(request: AccessRequest, decision: Decision, *, is_trusted: bool = False) -> AccessDeniedException:

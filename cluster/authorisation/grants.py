@@ -12,7 +12,7 @@ delegate only that grant's operations, under a constraint that is at least as st
 A request reads one row for each of its principal's identities, and no other grantee's rows (`schema/keys/grants.py`).
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import itemgetter
 from typing import Final
 
@@ -118,6 +118,10 @@ class Grantee:
 
     def find(self, wanted: GrantQuery) -> str:
         """Returns the id of a grant that allows `wanted`, or "" if there is none."""
+        return next(self.find_all(wanted, per_form=1), "")
+
+    def find_all(self, wanted: GrantQuery, *, per_form: int) -> Iterator[str]:
+        """Yields the ids of grants that allow `wanted`, at most `per_form` of each `GrantForm`."""
         for is_limited, form, digest in self._forms:
             if not wanted.operations or wanted.operations & ~form.operations:
                 continue
@@ -127,10 +131,8 @@ class Grantee:
                 if values is None:
                     continue
                 found_by += values_digest(values)
-            rows = self._state.scan(Table.GRANTEE_GRANTS, prefix=self._row + found_by, limit=1)
-            if rows:
-                return grant_id_in(rows[0][0]).hex()
-        return ""
+            for row, _ in self._state.scan(Table.GRANTEE_GRANTS, prefix=self._row + found_by, limit=per_form):
+                yield grant_id_in(row).hex()
 
 
 def _is_limited(form: GrantForm) -> bool:
@@ -163,6 +165,15 @@ def allowing_grant(grantees: Grantees, key_id: KeyId, principal: Principal, want
         if grantee is not None and (grant_id := grantee.find(wanted)):
             return grant_id
     return ""
+
+
+def allowing_grants(
+    state: StateReader, key_id: KeyId, principal: Principal, wanted: GrantQuery, *, per_form: int
+) -> Iterator[str]:
+    """Like `allowing_grant`, but also yields further ones."""
+    for identity in grantee_names(principal):
+        if (grantee := grantee_in(state, key_id, identity)) is not None:
+            yield from grantee.find_all(wanted, per_form=per_form)
 
 
 class UnknownPrincipal(InvalidArnException):

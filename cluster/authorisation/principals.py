@@ -17,6 +17,7 @@ from keycluster.cluster.authorisation.principal_policies import (
     load_identity_policies,
     load_session_policies,
 )
+from keycluster.cluster.authorisation.request_context import Values, values_of_login
 from keycluster.cluster.authorisation.scopes import AUDITED_ACTIONS
 from keycluster.cluster.authorisation.stored_policies import (
     NotCompiledYet,
@@ -34,6 +35,7 @@ from keycluster.cluster.policies import (
     root,
     session,
     user,
+    web_identity,
 )
 from keycluster.cluster.policies.budget import Budget, OverBudget
 from keycluster.cluster.policies.condition_keys import SUSPENSION
@@ -41,9 +43,11 @@ from keycluster.cluster.policies.deciding import Limit, guardrail_denial
 from keycluster.cluster.policies.decision import LimitKind
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, WebIdentity
 from keycluster.cluster.schema.iam.identities import RoleRecord, Tags, UserRecord, owner_of, role_arn, user_arn
-from keycluster.cluster.schema.iam.issuers import issuer_name
+from keycluster.cluster.schema.iam.issuers import issuer_arn, issuer_name
 from keycluster.cluster.schema.iam.sessions import is_session_token, load_session_terms
 from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.types import AccountId
 
 PRINCIPALS_MAX: Final = 4_096
 
@@ -72,6 +76,8 @@ class Subject:
     guardrail: Policy | None = None
     is_auditor: bool = False
     """Whether it is an operator who reads the principal's account. No policy or suspension then applies."""
+    guardrail_values: Values | None = None
+    """Condition values that only the guardrail sees. They would change the meaning of accounts' stored policies."""
 
     def under(self, guardrail: Policy | None) -> Subject:
         """Returns the subject of a tenant's call in a region with this guardrail."""
@@ -123,6 +129,8 @@ class Subject:
         """The guardrail has its own meter, so that it and an account's policies can't use up each other's steps."""
         if self.guardrail is None:
             return None
+        if values := self.guardrail_values:
+            question = replace(question, context=partial(_overridden, question.context, values))
         return guardrail_denial(question, self.guardrail, self.budget.for_decision())
 
 
@@ -140,6 +148,10 @@ def _unambiguous(context: Context, binds_context: bool, name: str, part: str) ->
     if binds_context and name == "kms:EncryptionContext" and len(set(values)) > 1:
         raise _Ambiguous(Reason.AMBIGUOUS_CONTEXT)
     return values
+
+
+def _overridden(context: Context, values: Values, name: str, part: str) -> tuple[str, ...]:
+    return values[name, part] if (name, part) in values else context(name, part)
 
 
 def _with_tags(tags: Tags, otherwise: Context) -> Context:
@@ -214,6 +226,16 @@ def principal_for(owner: UserRecord | RoleRecord, partition: str, arn: str) -> P
     if isinstance(owner, UserRecord):
         return _user(user_arn(partition, owner), owner.unique_id)
     return _session(role_arn(partition, owner), owner.unique_id, arn.rpartition("/")[2])
+
+
+def token_subject(region: RegionRecord, account: AccountId, shown: WebIdentity, budget: Budget) -> Subject:
+    """Returns the subject that presents an identity token to `account`.
+
+    The guardrail sees the claims that the session would have, so that one condition covers a login and its session.
+    """
+    provider = issuer_arn(region.partition, account, shown.issuer)
+    values = values_of_login(provider, shown) if region.version >= features.GUARDED_LOGINS.since else None
+    return Subject(web_identity(provider), budget, guardrail_values=values)
 
 
 def token_context(shown: WebIdentity, otherwise: Context) -> Context:

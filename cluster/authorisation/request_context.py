@@ -48,6 +48,7 @@ Values = Mapping[tuple[str, str], tuple[str, ...]]
 """Condition values, keyed by the condition key's name and its case-folded suffix: `("aws:RequestTag", "team")`."""
 
 NO_VALUES: Final[Values] = {}
+SOURCE_IDENTITY: Final = "aws:SourceIdentity"
 
 
 _PREFIXES: Final = {"kms:ReEncryptFrom": "source_", "kms:ReEncryptTo": "destination_"}
@@ -103,7 +104,7 @@ class ContextLoader:
     ) -> Context:
         """`accounts` are the principal's and the resource's. `key_id` is needed if the action may retire a key."""
         needed = [(name, account) for account in accounts for name in (ORGANISATION_ID, ORGANISATION_PATH, SUSPENSION)]
-        needed += [(name, "") for name in (*FACTS_OF_TOKEN, MFA_PRESENT)]
+        needed += [(name, "") for name in (*FACTS_OF_TOKEN, MFA_PRESENT, SOURCE_IDENTITY)]
         if key_id:
             needed.append((UNUSED_DAYS, key_id))
         stored, sender = {at: self._read(*at) for at in needed}, self._detached
@@ -131,7 +132,10 @@ def _organisation_path(sender: Sender, account: str) -> tuple[str, ...]:
 
 
 def _suspension(sender: Sender, account: str) -> tuple[str, ...]:
-    """Account rule A3: replication continues, so an internal command sees no suspension."""
+    """Account rule A3: replication continues, so an internal command sees no suspension.
+
+    `multi_region/consent.py` checks it for the two that carry a tenant's call.
+    """
     return ("true",) if not sender.caller.is_region and is_suspended(sender.state, account) else ()
 
 
@@ -163,6 +167,13 @@ def _session_claim(claim: str, sender: Sender, _part: str) -> tuple[str, ...]:
     return (issuer_name(token.issuer), *token.values(claim))
 
 
+def _source_identity(sender: Sender, _part: str) -> tuple[str, ...]:
+    """Only a chain of sessions that a certificate has started has one."""
+    session = None if sender.session_begin is None else load_access_key(sender.state, sender.caller.access_key_id)
+    certificate = session and session.origin and session.origin.certificate
+    return (certificate.source_identity,) if certificate else ()
+
+
 def _mfa_present(sender: Sender, _part: str) -> tuple[str, ...]:
     is_known = sender.session_begin is not None and region_version(sender.state) >= features.SESSION_CONDITIONS.since
     return ("false",) if is_known else ()
@@ -178,6 +189,7 @@ _OF_STATE: Final[dict[str, Callable[[Sender, str], tuple[str, ...]]]] = {
     UNUSED_DAYS: _unused_days,
     "aws:FederatedProvider": _federated_provider,
     MFA_PRESENT: _mfa_present,
+    SOURCE_IDENTITY: _source_identity,
     **{key.name: partial(_session_claim, claim) for claim, key in SESSION_CLAIMS.items()},
 }
 
@@ -205,7 +217,7 @@ CONTEXT_PAIR: Final = "kms:EncryptionContext"
 CONTEXT_NAMES: Final = "kms:EncryptionContextKeys"
 
 FACTS_OF_CALLER: Final = {
-    **dict.fromkeys((*FACTS_OF_TOKEN, MFA_PRESENT), "access_key_id"),
+    **dict.fromkeys((*FACTS_OF_TOKEN, MFA_PRESENT, SOURCE_IDENTITY), "access_key_id"),
     "aws:SecureTransport": "secure",
     "aws:SourceIp": "source",
     "aws:TokenIssueTime": "access_key_id",
@@ -265,7 +277,7 @@ def member_for(action: str, name: str) -> str:
 def condition_fields(action: str) -> Mapping[str, str]:
     """Returns the request field for each condition key of an action that uses or describes a key.
 
-    A node checks these against the request types when it starts (`node/operations/registry.py`). The field is "" if
+    A node checks these against the request types when it starts (`node/kms/serving/registry.py`). The field is "" if
     the condition always has its default.
     """
     if action not in KEYS[fold(REQUEST_ALIAS)].actions:  # A grant's encryption context comes from its constraint.
@@ -374,6 +386,14 @@ def values_of_new_replica(replica: KeyRecord, *, bypasses_lockout_check: bool) -
         **request_tags(replica.tags),
         **_bypass(bypasses_lockout_check),
     }
+
+
+def values_of_login(provider: str, token: WebIdentity) -> Values:
+    """Returns the values of `FACTS_OF_TOKEN` for the session that a token is about to start."""
+    claims = {
+        (key.name, ""): (issuer_name(token.issuer), *token.values(claim)) for claim, key in SESSION_CLAIMS.items()
+    }
+    return {("aws:FederatedProvider", ""): (provider,), **claims}
 
 
 def request_tags(tags: tuple[tuple[str, str], ...]) -> Values:

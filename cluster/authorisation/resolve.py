@@ -26,9 +26,8 @@ from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.arn import Arn
 from keycluster.cluster.wire.errors import InvalidArnException, NotFoundException
+from keycluster.cluster.wire.key_ids import is_key_id
 
-UUID_PATTERN: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}", re.ASCII)
-MULTI_REGION_PATTERN: Final = re.compile(r"mrk-[0-9a-f]{32}", re.ASCII)
 ACCOUNT_PATTERN: Final = re.compile(r"[0-9]{12}", re.ASCII)
 NO_KEY: Final = KeyId("00000000-0000-0000-0000-000000000000")
 
@@ -51,10 +50,6 @@ def key_arn(region: RegionRecord, account: AccountId, key_id: str) -> str:
 
 def alias_arn(region: RegionRecord, account: AccountId, alias: str) -> str:
     return f"arn:{region.partition}:kms:{region.region}:{account}:{alias}"
-
-
-def is_key_id(text: str) -> bool:
-    return UUID_PATTERN.fullmatch(text) is not None or MULTI_REGION_PATTERN.fullmatch(text) is not None
 
 
 def parse_reference(text: str, caller: Caller, region: RegionRecord, *, aliases: bool) -> Reference:

@@ -3,11 +3,11 @@
 import re
 from typing import Final
 
-from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN, UUID_PATTERN
 from keycluster.cluster.schema.iam.identities import NAME_CHARACTERS_MAX, PATH_CHARACTERS_MAX
 from keycluster.cluster.wire.arn import Arn
+from keycluster.cluster.wire.key_ids import KEY_ID_PATTERN
 
-_KEY: Final = rf"kms:[^:]{{1,64}}:[0-9]{{12}}:key/(?:{UUID_PATTERN.pattern}|{MULTI_REGION_PATTERN.pattern})"
+_KEY: Final = rf"kms:[^:]{{1,64}}:[0-9]{{12}}:key/{KEY_ID_PATTERN.pattern}"
 _PATH: Final = rf"/(?:[!-~]{{1,{PATH_CHARACTERS_MAX}}}/)?"
 _ROLE: Final = rf"iam::[0-9]{{12}}:role{_PATH}[\w+=,.@-]{{1,{NAME_CHARACTERS_MAX}}}"
 _RESOURCE: Final = re.compile(rf"arn:[a-z-]{{1,32}}:(?:{_KEY}|{_ROLE})", re.ASCII)

@@ -10,14 +10,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster import features
 from keycluster.cluster.schema.accounts.records import is_account
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
 from keycluster.cluster.schema.operation import Plane, Scope
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.region.custody import load_quorum
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import AccessDeniedException, NotFoundException
 
@@ -42,8 +41,6 @@ def check_auditor(access_key: AccessKeyRecord | None, name: str) -> None:
 
 def check_auditable(state: StateReader, account: AccountId) -> None:
     """Otherwise a mistyped id would give an empty result, which passes for an all-clear."""
-    if region_version(state) < features.AUDIT_SCOPE.since:  # The region has no register of its accounts yet.
-        raise AccessDeniedException(f"Reading another account needs region version {features.AUDIT_SCOPE.since}")
     if not is_account(state, account):
         raise NotFoundException(f"There is no account {account}")
 
@@ -53,3 +50,14 @@ def check_scope(scope: str, name: str) -> None:
     operation = OPERATIONS.get(name)
     if operation is None or scope not in operation.scopes:
         raise AccessDeniedException(f"This access key has the scope {scope}, which doesn't allow {name}")
+
+
+def check_may_request(state: StateReader, scope: str) -> None:
+    """Raises AccessDeniedException unless a caller with this limited scope may request a custody command.
+
+    Rule O4. It reads the quorum at each request, or `quorum off` and a restore would leave such people unchecked.
+    """
+    if scope != Scope.CUSTODY:
+        raise AccessDeniedException(f"This access key has the scope {scope}, which can't affect custody")
+    if not load_quorum(state).threshold:
+        raise AccessDeniedException("The scope custody can affect custody only while the region has a quorum")

@@ -6,7 +6,6 @@ else. Otherwise the simulation would describe an impossible request.
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from ipaddress import ip_address
 from typing import Any, Final
 
 from keycluster.cluster.authorisation.request_context import Values
@@ -21,6 +20,7 @@ from keycluster.cluster.policies.condition_keys import (
     fold,
 )
 from keycluster.cluster.policies.operators import parse_date, parse_number
+from keycluster.cluster.policies.value_syntax import parse_address
 from keycluster.cluster.schema.keys.grants import OPERATIONS
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.errors import ValidationException
@@ -46,7 +46,7 @@ _READERS: Final[dict[ValueType, Callable[[str], Any]]] = {
     ValueType.NUMBER: parse_number,
     ValueType.DATE: parse_date,
     ValueType.SECONDS: parse_date,
-    ValueType.ADDRESS: ip_address,
+    ValueType.ADDRESS: parse_address,
 }
 """Parsers by value type. Each raises ValueError for an invalid value."""
 

@@ -4,7 +4,7 @@ The decision is made by the same functions as for real requests. Condition value
 action and the resource, and the caller may supply more (`SimulatedAction`). Everything else is as in the simplest
 request of its kind, sent now, from the caller's own address and connection.
 
-This module doesn't check that the caller may see the result: `node/operations/handlers/iam/simulation.py` does.
+This module doesn't check that the caller may see the result: `node/kms/serving/handlers/iam/simulation.py` does.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,10 +15,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster import features
 from keycluster.cluster.authorisation.action_names import ACTIONS, suggestion
 from keycluster.cluster.authorisation.assuming import TAG_SESSION, decide_on_role, trust_policy_of, values_of_assuming
 from keycluster.cluster.authorisation.authorise import judge_on, judge_on_key
+from keycluster.cluster.authorisation.certificate_logins import decide_certificate_login
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.authorisation.grants import allowing_grant, given_by, grantee_in, use
 from keycluster.cluster.authorisation.policy import policy_for_handler, policy_of
@@ -29,6 +29,7 @@ from keycluster.cluster.authorisation.principals import (
     principal_for,
     subject_of,
     token_context,
+    token_subject,
 )
 from keycluster.cluster.authorisation.request_context import (
     CONTEXT_PAIR,
@@ -52,19 +53,25 @@ from keycluster.cluster.policies import (
     Reason,
     near_misses,
     root,
-    web_identity,
 )
 from keycluster.cluster.policies.budget import SERVING
-from keycluster.cluster.policies.condition_keys import Source
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, read_named
+from keycluster.cluster.policies.principals import certificate_holder
 from keycluster.cluster.schema.accounts.records import suspended_source
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
-from keycluster.cluster.schema.commands import Caller, web_identity_caller
-from keycluster.cluster.schema.iam.credentials import WebIdentity, load_access_key
-from keycluster.cluster.schema.iam.identities import load_role, load_user, role_arn, session_arn, user_arn
+from keycluster.cluster.schema.commands import Caller, certificate_caller, web_identity_caller
+from keycluster.cluster.schema.iam.credentials import LoginCertificate, WebIdentity, load_access_key
+from keycluster.cluster.schema.iam.identities import (
+    RoleRecord,
+    Tags,
+    load_role,
+    load_user,
+    role_arn,
+    session_arn,
+    user_arn,
+)
 from keycluster.cluster.schema.iam.instance_profiles import PASS_ROLE, PASSED_TO_INSTANCES
-from keycluster.cluster.schema.iam.issuers import issuer_arn
 from keycluster.cluster.schema.iam.sessions import NO_TERMS, SessionTermsRecord, load_session_terms
 from keycluster.cluster.schema.iam.standing import still_stands
 from keycluster.cluster.schema.keys.grants import CreateGrant
@@ -77,6 +84,7 @@ from keycluster.cluster.schema.operation import Operation, Plane, Service
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.schema.roles_anywhere.logins import CREATE_SESSION
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import NoSuchEntityException, ValidationException
 
@@ -85,7 +93,8 @@ SESSION: Final = "simulated"
 
 _ACTIONS: Final[dict[str, Operation]] = {
     action: operation
-    for operation in OPERATIONS.values()
+    # If a native operation shares the action of one of AWS's, such as kms:DisableKey, the latter stands for it.
+    for operation in sorted(OPERATIONS.values(), key=lambda one: one.is_aws)
     for action in (operation.action, operation.destination_action)
     if action and operation.plane is not Plane.OPERATOR and operation.service is not Service.STS
 }
@@ -124,6 +133,7 @@ class SimulatedCaller:
     """The start of the session, if an existing one is simulated."""
     session_name: str = ""
     """The name that the token gives the new session, if it has one."""
+    certificate: LoginCertificate | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,11 +257,18 @@ def bearer(
     caller = replace(web_identity_caller(asker.account, token, asker.source), secure=asker.secure)
     return SimulatedCaller(
         caller,
-        Subject(web_identity(issuer_arn(region.partition, asker.account, token.issuer)), SERVING),
+        token_subject(region, asker.account, token, SERVING),
         token,
         tags,
         session_name=session_name,
     )
+
+
+def holder(asker: Caller, certificate: LoginCertificate, tags: Tags) -> SimulatedCaller:
+    """Returns the principal that presents this certificate to a trust anchor of the caller's account."""
+    caller = replace(certificate_caller(certificate, asker.source), secure=asker.secure)
+    subject = Subject(certificate_holder(certificate.anchor_arn), SERVING, tags=tags)
+    return SimulatedCaller(caller, subject, certificate=certificate)
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,13 +284,15 @@ class SimulatedRequest:
     def load(self) -> Simulation:
         """Raises KmsError if the request is impossible: an unknown action or key, or an inapplicable condition key."""
         action, resource = self.asked.action, self.asked.resource
+        if action == CREATE_SESSION or self.who.certificate is not None:
+            if self.who.certificate is None or action not in (_ASSUME_ROLE, CREATE_SESSION):
+                raise ValidationException(f"A certificate goes with {_ASSUME_ROLE} or {CREATE_SESSION}, and a role")
+            return self._login(self.who.certificate, resource or "")
+        return self._signed_or_with_token(action, resource)
+
+    def _signed_or_with_token(self, action: str, resource: str | None) -> Simulation:
         if action != TAG_SESSION and (action == _ASSUME_AS_BEARER) is not (self.who.token is not None):
             raise ValidationException(f"{_ASSUME_AS_BEARER} needs an identity token, and no other action takes one")
-        has_claims = any(key.source is Source.SESSION for key in self.asked.conditions.keys)
-        if has_claims and self.region.version < features.SESSION_CONDITIONS.since:
-            raise ValidationException(
-                f"Sessions have their token's claims from region version {features.SESSION_CONDITIONS.since}"
-            )
         if action in (_ASSUME_ROLE, _ASSUME_AS_BEARER, TAG_SESSION):
             return self._on_role(resource or "")
         if action == PASS_ROLE:
@@ -300,6 +319,8 @@ class SimulatedRequest:
         action, resource = self.asked.action, self.asked.resource
         if action in _LISTS:
             return f"arn:{self.region.partition}:iam::{self.who.caller.account}:{_LISTS[action]}"
+        if action.startswith("rolesanywhere:") and self.asked.target is not None:
+            return self.asked.target[0]
         if resource == "*" or (not action.startswith("iam:") and action != "kms:ListRetirableGrants"):
             return "*"
         if self.asked.target is not None:
@@ -325,21 +346,46 @@ class SimulatedRequest:
             return self._hidden(reference)
         return self._on(key_arn(self.region, key.account, key.key_id), values_of_key(key))
 
+    def _role(self, reference: str) -> tuple[str, RoleRecord]:
+        arn, _ = find_principal(self.state, self.region, self.who.caller, reference)
+        role = load_role(self.state, self.who.caller.account, arn.rpartition("/")[2])
+        if role is None or role_arn(self.region.partition, role) != arn:
+            raise NoSuchEntityException(f"There is no role {reference}.")
+        return arn, role
+
+    def _login(self, certificate: LoginCertificate, reference: str) -> Simulation:
+        arn, role = self._role(reference)
+        said = self.asked.conditions.values_for(_ASSUME_ROLE, NO_VALUES)
+        of_caller = self._context(NO_VALUES, NO_VALUES)
+
+        def context_with(values: Values) -> Context:
+            given = {**values, **said}
+            return lambda name, part: given[name, part] if (name, part) in given else of_caller(name, part)
+
+        def decide() -> SimulationResult:
+            request, decision = decide_certificate_login(
+                self.who.subject,
+                role,
+                arn=arn,
+                session=certificate.serial,
+                source_identity=certificate.source_identity,
+                context_with=context_with,
+            )
+            return SimulationResult(request, decision, (trust_policy_of(role, SERVING),), role=arn)
+
+        return decide
+
     def _on_role(self, reference: str) -> Simulation:
         """Simulates assuming a role, which depends on its trust policy and on the principal's identity policies."""
         subject, account = self.who.subject, self.who.caller.account
-        arn, _ = find_principal(self.state, self.region, self.who.caller, reference)
-        role = load_role(self.state, account, arn.rpartition("/")[2])
-        if role is None or role_arn(self.region.partition, role) != arn:
-            raise NoSuchEntityException(f"There is no role {reference}.")
+        arn, role = self._role(reference)
         if subject.principal.is_root:
             request = subject.request(self.asked.action, arn, account, _nothing)
             return SimulationResult(request, Decision(False, Reason.ROOT_TAKES_NO_ROLE), (), role=arn)
         token, passed = self.who.token, self.who.passed_tags
         said = self.asked.conditions.values_for(self.asked.action, NO_VALUES)
         given = tuple((part, values[0]) for (name, part), values in said.items() if name == "aws:RequestTag")
-        inherited = passed if self.region.version >= features.IMPLICIT_TAG_CONDITIONS.since else NO_TERMS
-        asked = replace(inherited, tags=inherited.tags + given) if token is None else passed
+        asked = replace(passed, tags=passed.tags + given) if token is None else passed
         context = self._context(
             {**values_of_assuming(role, self.who.session_name or SESSION, "", asked), **said}, NO_VALUES
         )

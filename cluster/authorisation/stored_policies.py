@@ -22,6 +22,7 @@ from keycluster.cluster.policies.budget import (
 )
 from keycluster.cluster.policies.compiling import unreadable_policy
 from keycluster.cluster.policies.document import check_ordinary_cost
+from keycluster.cluster.policies.value_syntax import follows_library
 from keycluster.cluster.rerun import RerunHandler
 from keycluster.cluster.schema.iam.identities import PolicyRecord
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
@@ -36,7 +37,8 @@ a managed policy affects more principals than one command could check. It is par
 _UNIQUE_ID_BYTES: Final = 300
 
 UniqueIds = tuple[tuple[str, str], ...]
-_Source = tuple[str, PolicyKind, UniqueIds, str, bool]
+_Source = tuple[str, str, UniqueIds, str, bool, bool]
+"""Has the kind as a string, because the garbage collector would track a tuple with an enum member."""
 
 
 class NotCompiledYet(RerunHandler):
@@ -83,7 +85,7 @@ class PolicyCache:
         `owner` is the account whose share of the cache it uses. A miss is also charged to `allowance`, and raises
         OverBudget if that runs out.
         """
-        source = (text, kind, unique_ids, name, budget.is_legacy)
+        source = (text, kind.value, unique_ids, name, budget.is_legacy, follows_library(budget.version))
         with self._lock:
             owned = self._by_owner.get(owner)
             if owned is not None and (policy := owned.get(source)) is not None:
@@ -152,6 +154,8 @@ def read_new_trust_policy(text: str, version: int) -> Document:
     """Reads the trust policy of CreateRole or UpdateAssumeRolePolicy. Raises as `read_policy` does."""
     document = read_new_policy(text, PolicyKind.TRUST, version)
     if version >= features.TRUST_POLICY_CHECKS.since and (problem := trust.trust_problem(document)):
+        raise MalformedPolicyDocumentException(f"The trust policy is unsafe. {problem}")
+    if version >= features.CERTIFICATE_LOGINS.since and (problem := trust.anchor_problem(document)):
         raise MalformedPolicyDocumentException(f"The trust policy is unsafe. {problem}")
     return document
 

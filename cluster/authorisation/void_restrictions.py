@@ -16,13 +16,19 @@ from typing import Any, Final, NamedTuple
 
 from keycluster.cluster.authorisation.action_names import GUARDED_ACTIONS, intended_action
 from keycluster.cluster.authorisation.action_resources import fit_together, names_key
+from keycluster.cluster.authorisation.guardrail import as_identity_policy
 from keycluster.cluster.policies import PolicyKind, fold, read_policy
 from keycluster.cluster.policies.budget import IN_THREAD, READ_STEPS_MAX, Meter, OverBudget
 from keycluster.cluster.policies.elements import condition_values, own_actions, read_actions, strings
 from keycluster.cluster.wire.errors import KmsError, LimitExceededException, MalformedPolicyDocumentException
+from keycluster.cluster.wire.policy_statements import statements_of
 
 _STEPS_MAX: Final = 10 * READ_STEPS_MAX
 _ACCOUNT_KEYS: Final = frozenset({"aws:principalaccount", "aws:resourceaccount", "kms:calleraccount"})
+_NOT_IN_LOGINS: Final = frozenset(
+    {"aws:principalaccount", "aws:principalorgid", "aws:principalorgpaths", "kms:calleraccount"}
+)
+_LOGIN: Final = "sts:AssumeRoleWithWebIdentity"
 _ARN_KEYS: Final = frozenset({"aws:principalarn", "kms:granteeprincipal", "kms:retiringprincipal"})
 _ACCOUNT: Final = re.compile(r"[0-9]{12}|aws|anonymous|")
 """AWS gives the two words to its own resources and to unsigned requests."""
@@ -48,55 +54,74 @@ def may_restrict(text: str) -> bool:
     return "Deny" in text or "Not" in text or "\\u" in text
 
 
-def check_restrictions(text: str, kind: PolicyKind, stored: str = "", *, is_guardrail: bool = False) -> None:
+def check_restrictions(text: str, kind: PolicyKind, stored: str = "") -> None:
     """Raises MalformedPolicyDocumentException for a void restriction, unless the policy that it replaces has it too."""
-    refuse_changed(proposed_restrictions(text, kind, is_guardrail=is_guardrail), stored)
+    refuse_changed(proposed_restrictions(text, kind), stored)
 
 
-def proposed_restrictions(text: str, kind: PolicyKind, *, is_guardrail: bool = False) -> tuple[VoidRestriction, ...]:
+def check_guardrail_restrictions(text: str, stored: str = "") -> None:
+    """Like `check_restrictions`, for a valid guardrail. Each of its actions must also be one that it can deny.
+
+    The error names all unusable actions, because a policy from AWS can have dozens. Raises LimitExceededException if
+    they can't all be checked.
+    """
+    text, stored, meter = as_identity_policy(text), as_identity_policy(stored), Meter(_STEPS_MAX)
+    kept, problems = _contents(stored), []
+    for number, statement in enumerate(statements_of(text), 1):
+        patterns = () if _content(statement) in kept else dict.fromkeys(strings(statement.get("Action", [])))
+        if unusable := [_with_suggestion(pattern) for pattern in patterns if not _is_guarded(pattern, meter)]:
+            verb = "matches" if len(unusable) == 1 else "match"
+            problem = f"{', '.join(unusable)} {verb} no action that a guardrail can deny"
+            problems.append(VoidRestriction(number, "Action", problem, "").message)
+    if problems:
+        raise MalformedPolicyDocumentException(". ".join(problems))
+    check_restrictions(text, PolicyKind.IDENTITY, stored)
+
+
+def _with_suggestion(pattern: str) -> str:
+    intended = "kms:ReEncrypt*" if pattern.lower() == "kms:reencrypt" else intended_action(pattern)
+    return _quoted(pattern) + (f" (did you mean {intended}?)" if intended else "")
+
+
+def proposed_restrictions(text: str, kind: PolicyKind) -> tuple[VoidRestriction, ...]:
     """Like `void_restrictions`, for any text. It finds none in an invalid one, which the parser refuses later."""
     try:
         read_policy(text, kind, IN_THREAD.for_new_policy())
     except KmsError:
         return ()
-    return void_restrictions(text, kind, is_guardrail=is_guardrail)
+    return void_restrictions(text, kind)
 
 
 def refuse_changed(found: Sequence[VoidRestriction], stored: str) -> None:
     """An unchanged statement may stay. Otherwise an old slip would hold up a revocation in the same policy."""
-    kept = set(map(_content, _statements(stored))) if found and stored else set()
+    kept = _contents(stored) if found else set()
     for one in found:
         if one.content not in kept:
             raise MalformedPolicyDocumentException(one.message)
 
 
-def void_restrictions(text: str, kind: PolicyKind, *, is_guardrail: bool = False) -> tuple[VoidRestriction, ...]:
-    """Returns the first slip in each statement of a valid policy.
-
-    Raises LimitExceededException only for a guardrail, whose actions must all be checked.
-    """
+def void_restrictions(text: str, kind: PolicyKind) -> tuple[VoidRestriction, ...]:
+    """Returns the first slip in each statement of a valid policy."""
     if not may_restrict(text):
         return ()
     found, meter = [], Meter(_STEPS_MAX)
-    for number, statement in enumerate(_statements(text), 1):
-        for element, problem in _slips(statement, kind, meter, is_guardrail=is_guardrail):
+    for number, statement in enumerate(statements_of(text), 1):
+        for element, problem in _slips(statement, kind, meter):
             found.append(VoidRestriction(number, element, problem, _content(statement)))
             break
     return tuple(found)
 
 
-def _slips(
-    statement: dict[str, Any], kind: PolicyKind, meter: Meter, *, is_guardrail: bool
-) -> Iterator[tuple[str, str]]:
+def _slips(statement: dict[str, Any], kind: PolicyKind, meter: Meter) -> Iterator[tuple[str, str]]:
     """Yields elements and their problems."""
     is_deny = statement["Effect"] == "Deny"
     of_actions, of_resources = ("Action", "Resource") if is_deny else ("NotAction", "NotResource")
     for pattern in dict.fromkeys(strings(statement.get(of_actions, []))):
         if intended := intended_action(pattern):
             yield of_actions, f"there is no action {_quoted(pattern)} (did you mean {intended}?)"
-        elif is_guardrail and not _is_guarded(pattern, meter):
-            yield of_actions, f"{_quoted(pattern)} matches no action that a guardrail can deny"
     actions = strings(statement.get("Action", "*"))
+    if is_deny and {action.lower() for action in actions} == {_LOGIN.lower()}:
+        yield from (("Condition", one) for one in _login_slips(statement.get("Condition", {})))
     with suppress(OverBudget):  # Then it isn't certain.
         if _misses_re_encrypt(strings(statement.get(of_actions, [])), meter):
             yield of_actions, 'there is no action "kms:ReEncrypt" (did you mean kms:ReEncrypt*?)'
@@ -121,6 +146,14 @@ def _is_guarded(pattern: str, meter: Meter) -> bool:
         return any(matcher.matches(action, meter) for action in GUARDED_ACTIONS)
     except OverBudget:
         raise LimitExceededException("The guardrail has too many actions with wildcards") from None
+
+
+def _login_slips(block: dict[str, dict[str, Any]]) -> Iterator[str]:
+    """The holder of an identity token has no account, so a condition that needs one never holds."""
+    for operator, tested in block.items():
+        if not any(word in operator for word in ("Not", "IfExists", "ForAllValues", "Null")):
+            for key in (key for key in tested if fold(key) in _NOT_IN_LOGINS):
+                yield f"{_LOGIN} never has {key}. Test aws:ResourceAccount or aws:ResourceOrgID"
 
 
 def _account_slips(block: dict[str, dict[str, Any]], *, is_deny: bool) -> Iterator[str]:
@@ -151,9 +184,8 @@ def _resource_slips(actions: Sequence[str], resources: Sequence[str], kind: Poli
         yield f"none of its actions is performed on a resource like {first}{'.' * is_alias}{advice}"
 
 
-def _statements(text: str) -> list[dict[str, Any]]:
-    statements = json.loads(text, parse_int=str, parse_float=str)["Statement"]
-    return statements if isinstance(statements, list) else [statements]
+def _contents(stored: str) -> set[str]:
+    return set(map(_content, statements_of(stored))) if stored else set()
 
 
 def _content(statement: dict[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""One member's part in consensus, built on `raft` and `leases`. It does no I/O: `node/consensus/` drives it.
+"""One member's part in consensus, built on `raft` and `leases`. It does no I/O: `node/kms/upkeep/consensus/` drives it.
 
 replica.py           Raft, leases, acknowledgements and cluster time together
 replica_config.py    its parameters

@@ -6,7 +6,8 @@ replaces them with a snapshot. So each member also reports its newest applied co
 before any entry is sent. A leader has every committed entry (Leader Completeness), unless its history is another one.
 
 Only a leader stops. Both sides of a fork could see it, and the member that was away is the one to keep.
-Any member may be the one that an operator recovers, so all store the reports (node/consensus/peer_histories.py).
+Any member may be the one that an operator recovers, so all store the reports
+(node/kms/upkeep/consensus/peer_histories.py).
 """
 
 from collections.abc import Callable

@@ -1,19 +1,18 @@
 """Placement of voters: no AZ may be able to stop the region or to decide alone (design.md, "Consensus").
 
 Rows (`MemberRecord`) hold the membership that operators want, and Raft's membership is the actual one. The leader
-reconciles Raft's with the rows, one change at a time (node/membership/actor.py).
+reconciles Raft's with the rows, one change at a time (node/kms/upkeep/membership/actor.py).
 """
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 from typing import Final
 
 from keycluster.cluster.schema.region.members import MemberRecord, MemberRole, MemberState
 from keycluster.cluster.types import NodeId
 
 SPREAD_AZS: Final = 3  # From this many AZs on, none may hold a majority.
-NO_CHANGE: Final[Mapping[NodeId, str | None]] = MappingProxyType({})
+NO_CHANGE: Final[Mapping[NodeId, str | None]] = frozendict()
 LEAVING: Final = (MemberState.REMOVING, MemberState.REMOVED)
 
 

@@ -4,11 +4,12 @@ A message is a msgpack array that begins with its tag. Several messages travel a
 
     1 to 15        Raft (`raft/messages.py`)
     16 to 63       leases and the witness table (`leases/messages.py`), votes on commands, and disputed digests
-    64 and above   commands forwarded to the leader, introductions of members, free disk space, and domain keys
+    64 and above   commands forwarded to the leader, introductions of members, free disk space, domain keys, counts
 
 Decoding is strict. Unknown tags, wrong types, missing and surplus fields, values out of range and trailing bytes all
 raise `PeerMessageMalformed`. A length is never trusted for an allocation before its bytes have arrived. The frame size
-limits each decoding step (`node/consensus/peer_link.py`). Nodes and simulated replicas decode with the same function.
+limits each decoding step (`node/kms/upkeep/consensus/peer_link.py`). Nodes and simulated replicas decode with the same
+function.
 """
 
 from collections.abc import Sequence
@@ -133,7 +134,23 @@ class DomainKeysAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unkn
     wraps: tuple[tuple[Annotated[int, msgspec.Meta(ge=1, lt=2**32)], bytes], ...]
 
 
-PeerMessage = ReplicaMessage | Forward | ForwardReply | Introduction | RoomLeft | DomainKeysAsk | DomainKeysAnswer
+_Count = Annotated[int, msgspec.Meta(ge=0, le=2**32)]
+
+
+class CallCounts(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=70):
+    """The uses of keys in one of the sender's processes, since that process's last report."""
+
+    since: ClassVar[int] = features.RATE_LIMITS.since
+
+    process: _Count
+    milliseconds: Annotated[int, msgspec.Meta(ge=1)]
+    owners: dict[str, tuple[_Count, _Count]]  # The served and the throttled calls, by the key's account.
+    callers: dict[str, _Count]  # The busiest principals' calls.
+
+
+PeerMessage = (
+    ReplicaMessage | Forward | ForwardReply | Introduction | RoomLeft | DomainKeysAsk | DomainKeysAnswer | CallCounts
+)
 
 
 class PeerMessageMalformed(ValueError):

@@ -394,9 +394,6 @@ class Replica:
     def majority_bound(self, now: Instant) -> WallTime | None:
         return self._clock.majority_bound(self._core.membership, now)
 
-    def running_ns(self, now: Instant) -> int:
-        return self._clock.running_ns(now)
-
     @property
     def running_time(self) -> RunningTime:
         """The region's total time under a leader, as of the newest applied entry. It timestamps requests."""

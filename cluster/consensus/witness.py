@@ -16,7 +16,7 @@ Pairs compare by term, then by index. An intact disk is never below the node's o
   after that acknowledgement, and has the entries.
 
 The second point fails once a rolled-back node has run: an election raises its term. So the node's process records a
-detected rollback in the data directory, and doesn't rely on detecting it again (node/daemon/kms.py). If it
+detected rollback in the data directory, and doesn't rely on detecting it again (node/kms/daemon.py). If it
 runs before any peer can tell it, only its history shows the rollback (history.py).
 
 Only peers can detect a rollback. A region of one node can't, nor can a region in which every member was rolled back.

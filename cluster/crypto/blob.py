@@ -29,7 +29,7 @@ docs/internals/formats.md, "Blob", has the layout byte by byte and the test vect
 import struct
 from hashlib import sha256
 from hmac import compare_digest
-from typing import NamedTuple, NoReturn, cast
+from typing import NamedTuple, NoReturn, cast, override
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -37,8 +37,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.hmac import HMAC
 
+from keycluster.cluster.crypto.encryption_context import EMPTY_CONTEXT
 from keycluster.cluster.crypto.token import BACKING_KEY_BYTES, BACKING_KEY_ID_BYTES
 from keycluster.cluster.types import KeyId
+from keycluster.cluster.wire.key_ids import MULTI_REGION_PREFIX
 
 FORMAT_VERSION = 1
 SUITE_HMAC_SHA256_AES256_GCM = 1
@@ -65,6 +67,7 @@ _STORE_HEADER_BYTES = 2 + _KEY_REFERENCE_BYTES + BACKING_KEY_ID_BYTES
 _SEALED_START = _STORE_HEADER_BYTES + _LENGTH.size
 STORE_BLOB_OVERHEAD = _SEALED_START + _NONCE_BYTES + _TAG_BYTES
 _STORE_LENGTH_MAX = PLAINTEXT_BYTES_MAX + 44  # With a device key's id, IV and padding.
+_EMPTY_DIGEST = sha256(EMPTY_CONTEXT).digest()
 
 # SP 800-108, 4.1: block i is HMAC(backing key, [i] ‖ Label ‖ 0x00 ‖ Context ‖ [L]), [i] and [L] (in bits) as u32.
 _BEFORE_KEY = b"\x00\x00\x00\x01keycluster/blob/1\x00"
@@ -72,7 +75,6 @@ _BEFORE_COMMITMENT = b"\x00\x00\x00\x02keycluster/blob/1\x00"
 _LENGTH_IN_BITS = b"\x00\x00\x02\x00"
 
 _KEY_ID_UUID, _KEY_ID_MULTI_REGION = 0, 1
-_MULTI_REGION_PREFIX = "mrk-"
 _SHA256 = SHA256()
 _NOT_KEYED = cast(HMAC, None)
 
@@ -161,15 +163,18 @@ class BlobKey(msgspec.Struct, eq=False, gc=False):
 
     def _derive(self, header: bytes, context: bytes) -> tuple[bytes, bytes]:
         """Derives the blob's encryption key and its key commitment."""
-        fixed = header + sha256(context).digest() + _LENGTH_IN_BITS
+        digest = _EMPTY_DIGEST if context == EMPTY_CONTEXT else sha256(context).digest()
+        fixed = header + digest + _LENGTH_IN_BITS
         first, second = self._mac.copy(), self._mac.copy()
         first.update(_BEFORE_KEY + fixed)
         second.update(_BEFORE_COMMITMENT + fixed)
         return first.finalize(), second.finalize()
 
+    @override
     def __repr__(self) -> str:
         return f"BlobKey(backing_key_id={self.backing_key_id.hex()})"
 
+    @override
     def __reduce__(self) -> NoReturn:
         raise TypeError("a BlobKey is neither pickled nor copied")
 
@@ -219,8 +224,8 @@ def key_reference(key_id: KeyId) -> bytes:
 
     Each id has exactly one encoding. Raises `ValueError` if `key_id` is not a key id.
     """
-    kind = _KEY_ID_MULTI_REGION if key_id.startswith(_MULTI_REGION_PREFIX) else _KEY_ID_UUID
-    digits = key_id[len(_MULTI_REGION_PREFIX) :] if kind == _KEY_ID_MULTI_REGION else key_id.replace("-", "")
+    kind = _KEY_ID_MULTI_REGION if key_id.startswith(MULTI_REGION_PREFIX) else _KEY_ID_UUID
+    digits = key_id[len(MULTI_REGION_PREFIX) :] if kind == _KEY_ID_MULTI_REGION else key_id.replace("-", "")
     reference = bytes((kind,)) + bytes.fromhex(digits)
     if len(reference) != _KEY_REFERENCE_BYTES or _referenced_key_id(reference) != key_id:
         raise ValueError(f"{key_id!r} is not a key id")
@@ -232,5 +237,5 @@ def _referenced_key_id(reference: bytes) -> KeyId:
     if reference[0] == _KEY_ID_UUID:
         return KeyId(f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}")
     if reference[0] == _KEY_ID_MULTI_REGION:
-        return KeyId(_MULTI_REGION_PREFIX + digits)
+        return KeyId(MULTI_REGION_PREFIX + digits)
     raise BlobMalformed

@@ -15,7 +15,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import NoReturn
+from typing import NoReturn, override
 
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -137,9 +137,11 @@ class Keyring:
             of_generation=lambda other: self.state_keys(other) if other in self else None,
         )
 
+    @override
     def __repr__(self) -> str:
         return f"Keyring(region={self.region!r}, generations={self.generations}, newest={self.newest})"
 
+    @override
     def __reduce__(self) -> NoReturn:
         raise TypeError("a Keyring is neither pickled nor copied")
 

@@ -42,7 +42,6 @@ class LeaseHolder:
     """Tracks this member's lease requests and leases. A lease may outlive its leader (see the package's docstring)."""
 
     def __init__(self, *, lease_ns: int, drift_ppm: int) -> None:
-        self._lease_ns = lease_ns
         self._serve_ns = serve_ns(lease_ns, drift_ppm)
         self._asks: dict[bytes, PendingLease] = {}  # Outstanding requests by nonce, oldest first.
         self._serve_until: Instant | None = None  # The latest expiry of a lease whose commit index is applied.

@@ -104,8 +104,8 @@ def _parts_of(template: Template, meter: Meter) -> Parts | None:
             return None
         charge_wildcards(text, meter)
         return (
-            [(place, part) for place, part in enumerate(written) if "*" not in part],
-            [(place, part.split("*")) for place, part in enumerate(written) if "*" in part and part != "*"],
+            tuple((place, part) for place, part in enumerate(written) if "*" not in part),
+            tuple((place, tuple(part.split("*"))) for place, part in enumerate(written) if "*" in part and part != "*"),
         )
     parts = [joined(part) for part in split(template)]
     texts = list(map(literal, parts))
@@ -113,10 +113,10 @@ def _parts_of(template: Template, meter: Meter) -> Parts | None:
         return None
     charge_wildcards("*" * parts.count(EVERYTHING), meter)
     return (
-        [(place, text) for place, text in enumerate(texts) if text is not None],
-        [
+        tuple((place, text) for place, text in enumerate(texts) if text is not None),
+        tuple(
             (place, pattern_of(part, meter))
             for place, part in enumerate(parts)
             if texts[place] is None and part != EVERYTHING
-        ],
+        ),
     )

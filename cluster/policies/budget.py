@@ -46,12 +46,13 @@ class OverBudget(Exception):
 class Meter:
     """Counts the steps of one decision, or of reading one policy."""
 
-    __slots__ = ("is_legacy", "limit", "used")
+    __slots__ = ("is_legacy", "limit", "used", "version")
 
-    def __init__(self, limit: int, *, is_legacy: bool = False) -> None:
-        """A legacy meter counts as regions before `features.STRICT_POLICY_READING` do."""
+    def __init__(self, limit: int, *, version: int = KNOWN.newest) -> None:
+        """It counts as a region of this version does. Before `features.STRICT_POLICY_READING` it is a legacy meter."""
         self.limit: Final = limit
-        self.is_legacy: Final = is_legacy
+        self.version: Final = version
+        self.is_legacy: Final = version < features.STRICT_POLICY_READING.since
         self.used = 0
 
     @property
@@ -86,15 +87,13 @@ class Budget:
         return DECISION_STEPS_MAX if self.version >= features.STEP_BUDGET.since else UNLIMITED
 
     def for_decision(self) -> Meter:
-        return Meter(self.decision_steps_max, is_legacy=self.is_legacy)
+        return Meter(self.decision_steps_max, version=self.version)
 
     def for_new_policy(self) -> Meter:
-        return Meter(
-            READ_STEPS_MAX if self.version >= features.STEP_BUDGET.since else UNLIMITED, is_legacy=self.is_legacy
-        )
+        return Meter(READ_STEPS_MAX if self.version >= features.STEP_BUDGET.since else UNLIMITED, version=self.version)
 
     def for_stored_policy(self) -> Meter:
-        return Meter(UNLIMITED if self.is_legacy else STORED_READ_STEPS_MAX, is_legacy=self.is_legacy)
+        return Meter(UNLIMITED if self.is_legacy else STORED_READ_STEPS_MAX, version=self.version)
 
 
 SERVING: Final = Budget(KNOWN.newest, is_on_event_loop=True)

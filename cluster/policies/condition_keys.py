@@ -4,7 +4,7 @@ Some of AWS's keys have values that no node can know, so they would be missing f
 such a key would never match, and an Allow with `…IfExists`, `Null`, `ForAllValues` or a negated operator would always
 match. Either would mislead the author, so such a policy is rejected when it is stored (`statement_keys.py`).
 Keys that are known to be absent are accepted: no service calls on behalf of its own resources, so
-`aws:SourceArn` is correctly missing from every request.
+`aws:SourceOrgID` is correctly missing from every request.
 
 The catalogue is part of the log's format: a key can be added only with a new region version.
 
@@ -21,6 +21,7 @@ from typing import Final
 from keycluster.cluster import features
 from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.versions import FIRST, KNOWN
+from keycluster.cluster.wire.arn import account_of
 
 MFA_PRESENT: Final = "aws:MultiFactorAuthPresent"
 MFA_AGE: Final = "aws:MultiFactorAuthAge"
@@ -63,7 +64,7 @@ class ConditionKey:
     """AWS's spelling, without any suffix that a policy's author chooses, such as a tag key."""
     type: ValueType = ValueType.STRING
     actions: tuple[str, ...] = ()
-    """The actions whose requests can have this key. If empty: all actions on a key, or all actions if `is_global`."""
+    """The actions whose requests can have this key. If empty: all actions on a key, or all for an `aws:` key."""
     separator: str = ""
     """The character before the suffix that a policy's author chooses. Empty for keys without a suffix."""
     is_multi_valued: bool = False
@@ -75,10 +76,6 @@ class ConditionKey:
     """The region version from which a policy with this key can be stored."""
     issuer: str = ""
     """The issuer of a token's claim, as a trust policy spells it (`fold_host`). Empty for other keys."""
-
-    @property
-    def is_global(self) -> bool:
-        return self.name.startswith("aws:")
 
     def values(self, question: AccessRequest, part: str) -> tuple[str, ...]:
         """Returns the key's values in a request, or an empty tuple if the key is absent."""
@@ -264,8 +261,13 @@ _KEYS: Final = (
     ConditionKey("aws:PrincipalIsAWSService", ValueType.BOOL, source=Source.FIXED, fixed=("false",)),
     ConditionKey("aws:PrincipalServiceName", source=Source.FIXED),
     ConditionKey("aws:PrincipalServiceNamesList", is_multi_valued=True, source=Source.FIXED),
-    ConditionKey("aws:SourceAccount", source=Source.FIXED),
-    ConditionKey("aws:SourceArn", ValueType.ARN, source=Source.FIXED),
+    # Only a login with a certificate has these two.
+    ConditionKey(
+        "aws:SourceAccount", source=Source.FIXED, answer=lambda question: account_of(question.principal.anchor)
+    ),
+    ConditionKey(
+        "aws:SourceArn", ValueType.ARN, source=Source.FIXED, answer=lambda question: question.principal.anchor
+    ),
     ConditionKey("aws:SourceOrgID", source=Source.FIXED, since=features.EXTENDED_POLICIES.since),
     ConditionKey(
         "aws:SourceOrgPaths", is_multi_valued=True, source=Source.FIXED, since=features.EXTENDED_POLICIES.since

@@ -278,21 +278,22 @@ class ConditionReader:
                 steps += more
         return tests, steps
 
-    def check_syntax(self, block: Block) -> None:
+    def check_syntax(self, block: Block, version: int) -> None:
         """Raises ValueError unless all operators exist. This is for a statement that is never evaluated."""
         for written, tested in block.items():
             self._reading.spend(READ_OPERATOR_STEPS)
             if written != "Null" and _parse_operator(written)[1] is None:
                 raise ValueError(f"{written} is not an operator")
-            if not all(tested.values()):
+            if not all(tested.values()) and version < features.VALUE_SYNTAX.since:
                 raise ValueError("a condition needs a value")
 
     def _test(self, written: str, key_name: str, values: Sequence[str], keys: StatementKeys) -> tuple[Test, int]:
-        if not values:
-            raise ValueError("a condition needs a value")
-        self._reading.spend(READ_CONDITION_STEPS)
         quantifier, operator, if_exists = _parse_operator(written)
         is_plain = operator is not None and not (operator.is_negated or if_exists or quantifier == ALL)
+        # Terraform modules write an unused permission so. Anywhere else, an empty list could void a restriction.
+        if not values and not (keys.is_allow and is_plain and keys.version >= features.VALUE_SYNTAX.since):
+            raise ValueError("a condition needs a value")
+        self._reading.spend(READ_CONDITION_STEPS)
         key, part = keys.find(key_name, fails_if_absent=is_plain)
         if keys.is_allow and is_plain and key.source is not Source.NOBODY:
             if key.name == MFA_AGE:

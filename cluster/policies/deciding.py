@@ -138,12 +138,22 @@ def guardrail_denial(question: AccessRequest, guardrail: Policy, meter: Meter) -
     return None if denied is None else replace(denied, limit=LimitKind.GUARDRAIL)
 
 
+def allows_by_name(question: AccessRequest, resource_policy: Policy, meter: Meter) -> bool:
+    """Whether a matching Allow names the principal or its account, other than by `*`. It ignores every Deny."""
+    names = {*question.principal.itself, question.principal.account} - {EVERYBODY}
+    try:
+        allows = resource_policy.rules(question.action, meter)[1]
+        return any(not rule.names.isdisjoint(names) and rule.holds(question, meter) for rule in allows)
+    except OverBudget:
+        return False
+
+
 def _needs_repair(question: AccessRequest, policy: Policy, meter: Meter) -> bool:
     """Whether the caller is the root of the key's account, and the policy's PutKeyPolicy rules are too costly."""
     principal = question.principal
     if not principal.is_root or principal.account != question.account or meter.limit == UNLIMITED:
         return False
-    estimate = Meter(meter.limit, is_legacy=meter.is_legacy)
+    estimate = Meter(meter.limit, version=meter.version)
     try:
         steps = sum(rule.steps for rules in policy.rules("kms:PutKeyPolicy", estimate) for rule in rules)
         estimate.spend(steps)

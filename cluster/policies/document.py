@@ -9,9 +9,8 @@ Sources: IAM User Guide, "Grammar of the IAM JSON policy language"; AWS KMS deve
 
 import re
 from collections.abc import Callable, Set
-from dataclasses import dataclass
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from msgspec import Struct
@@ -49,10 +48,10 @@ from keycluster.cluster.policies.elements import (
     strings,
 )
 from keycluster.cluster.policies.operators import OPERATORS
-from keycluster.cluster.policies.patterns import NOTHING, BadVariable, FindKey, Matcher, legacy_steps
+from keycluster.cluster.policies.patterns import NOTHING, BadVariable, FindKey, Matcher, PatternsOf, legacy_steps
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, NamedPrincipals, issuer, read_named
-from keycluster.cluster.policies.principals import NamedIdentity
-from keycluster.cluster.policies.statement_keys import SessionClaim, StatementKeys
+from keycluster.cluster.policies.principals import ROLES_ANYWHERE, NamedIdentity
+from keycluster.cluster.policies.statement_keys import OWN_SERVICES, SessionClaim, StatementKeys
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 
@@ -78,7 +77,8 @@ READ_RESOURCE_STEPS: Final = 3_000
 SELECT_STEPS: Final = 150
 """The cost, per statement, of selecting the statements for an action, in addition to matching their Action lists."""
 
-_ANY_ARN: Final = Operands(OPERATORS["ArnLike"], Matcher(lambda _: True, 0, 0), ())
+_ANY_ARN: Final = Operands(OPERATORS["ArnLike"], Matcher(lambda _, __: True, None, 0, 0), ())
+_ROLES_ANYWHERE: Final = "rolesanywhere:"
 _TOO_OLD: Final = "Policy document must be version 2012-10-17 or greater."
 _UNKNOWN_KEY_ADVICE: Final = (
     " Such a key is accepted only in an Allow, and not with IfExists, Null, ForAllValues, a negated operator or a "
@@ -149,6 +149,10 @@ class Statement(Struct, frozen=True, gc=False):
     """Empty except in a trust policy."""
     admits_tokens: bool = False
     """Whether it is a trust policy's Allow of `sts:AssumeRoleWithWebIdentity`."""
+    admits_certificates: bool = False
+    """Whether it is a trust policy's Allow of `sts:AssumeRole` for IAM Roles Anywhere."""
+    of_roles_anywhere: LazyStatement | None = None
+    """Set if it names an action or a resource of IAM Roles Anywhere. It replaces the statement for those actions."""
 
     @property
     def has_own_actions(self) -> bool:
@@ -157,11 +161,11 @@ class Statement(Struct, frozen=True, gc=False):
 
 
 class LazyTests(Struct, frozen=True, gc=False):
-    """The resources and conditions of a statement that can match only the tagging API.
+    """The resources and conditions of a statement, for the tagging API or IAM Roles Anywhere.
 
-    Releases without that API have stored such statements unchecked. So each decision that needs one compiles it, within
-    that decision's budget, and other requests pay nothing for it. If it is invalid, an Allow never matches, and a Deny
-    always does.
+    Releases without those APIs have stored such statements unchecked. So each decision that needs one compiles it,
+    within that decision's budget, and other requests pay nothing for it. If it is invalid, an Allow never matches, and
+    a Deny always does.
     """
 
     read: Callable[[Meter], Statement]
@@ -170,14 +174,29 @@ class LazyTests(Struct, frozen=True, gc=False):
 
     def holds(self, question: AccessRequest, meter: Meter) -> bool:
         try:
-            tests = self.read(meter).tests
+            statement = self.read(meter)
         except ValueError:
             return self.is_deny
-        return all(test.holds(question, meter) for test in tests)
+        return statement.has_own_actions and all(test.holds(question, meter) for test in statement.tests)
 
 
-@dataclass(frozen=True, slots=True)
-class Document:
+class LazyStatement(Struct, frozen=True, gc=False):
+    """A statement as it applies to IAM Roles Anywhere, whose actions and resources older releases left out."""
+
+    patterns: tuple[str, ...]
+    """Those of its actions that can match the service's, case-folded."""
+    are_actions_excluded: bool
+    tests: LazyTests
+
+    def has_action(self, action: str) -> bool:
+        """`action` is one of the service's, case-folded."""
+        return any(map(_patterns_of(action).includes, self.patterns)) != self.are_actions_excluded
+
+
+_patterns_of: Final = lru_cache(maxsize=64)(PatternsOf)
+
+
+class Document(Struct, frozen=True, gc=False):
     """A parsed and validated policy document."""
 
     kind: PolicyKind
@@ -297,6 +316,7 @@ class _Reader:
         self._version = version
         self._is_extended_identity = kind is PolicyKind.IDENTITY and version >= features.EXTENDED_POLICIES.since
         """Whether other services' actions and resources are checked for syntax only, and left out."""
+        self.skips_arns = self._is_extended_identity
         self._issuers: frozenset[str] = frozenset()
         self._reading = reading
         self._number = 0
@@ -339,7 +359,7 @@ class _Reader:
         )
         identities = {identity.arn: identity for names in named for identity in names.identities}
         read = tuple(
-            self._statement(number, statement, names, conditions)
+            self._with_roles_anywhere(self._statement(number, statement, names, conditions), statement, conditions)
             for number, (statement, names) in enumerate(zip(statements, named, strict=True), 1)
         )
         selection_steps = 0 if self._reading.is_legacy else self._selection_steps(read)
@@ -429,6 +449,25 @@ class _Reader:
                 return self._of_tagging(statement, other_services, reader)
         return self.evaluated(statement, actions, keys, named, reader)
 
+    def _with_roles_anywhere(self, read: Statement, statement: dict[str, Any], reader: ConditionReader) -> Statement:
+        """Spends no steps, because policies that releases have stored must keep their cost."""
+        if not self._is_extended_identity:
+            return read
+        actions = strings(statement.get("Action", statement.get("NotAction", [])))
+        resources = strings(statement.get("Resource", statement.get("NotResource", [])))
+        if _ROLES_ANYWHERE not in " ".join((*actions, *resources)).lower():
+            return read
+        patterns = tuple(one for one in map(fold, actions) if one == "*" or one.startswith(_ROLES_ANYWHERE))
+        services = frozenset(one.partition(":")[0].lower() for one in actions) - OWN_SERVICES
+        tests = partial(_read_lazily, statement, self._version, services, reader.has_variables, skips_arns=False)
+        return replace(
+            read,
+            is_static=read.is_static and "Condition" not in statement and "${" not in "".join(resources),
+            of_roles_anywhere=LazyStatement(
+                patterns, "NotAction" in statement, LazyTests(tests, statement["Effect"] == "Deny")
+            ),
+        )
+
     def _of_tagging(
         self, statement: dict[str, Any], other_services: frozenset[str], reader: ConditionReader
     ) -> Statement:
@@ -437,7 +476,7 @@ class _Reader:
         actions = self._actions.get((GET_RESOURCES,)) or self._read_actions((GET_RESOURCES,))
         if "Condition" not in statement and statement.get("Resource") in ("*", ["*"]):
             return replace(checked, actions=actions)
-        read = partial(_read_tagging, statement, self._version, other_services, reader.has_variables)
+        read = partial(_read_lazily, statement, self._version, other_services, reader.has_variables)
         return replace(checked, actions=actions, tests=(LazyTests(read, checked.is_deny),), is_static=False)
 
     def evaluated(
@@ -463,6 +502,9 @@ class _Reader:
         block = _block(statement["Condition"]) if "Condition" in statement else {}
         conditions, more = reader.read(block, keys)
         is_trust = self._kind is PolicyKind.TRUST
+        if not all(values for tested in block.values() for values in tested.values()):
+            # An Allow with an empty list never matches. Without actions, no report takes it for conditional access.
+            return Statement(statement.get("Sid", ""), False, named, False, NOTHING, False, (), 0, is_static=True)
         return Statement(
             sid=statement.get("Sid", ""),
             is_deny=statement["Effect"] == "Deny",
@@ -477,6 +519,12 @@ class _Reader:
             session_claims=tuple(keys.session_claims.values()),
             conditions=as_written(block, conditions) if is_trust else (),
             admits_tokens=is_trust and keys.is_allow and "sts:assumerolewithwebidentity" in map(fold, actions),
+            admits_certificates=(
+                is_trust
+                and keys.is_allow
+                and ROLES_ANYWHERE in named.services
+                and "sts:assumerole" in map(fold, actions)
+            ),
         )
 
     def _of_other_services(self, statement: dict[str, Any], reader: ConditionReader) -> Statement:
@@ -485,7 +533,7 @@ class _Reader:
         self._reading.spend(READ_LIST_STEPS + READ_RESOURCE_STEPS * len(written))
         check_resources(written)
         self._element = "Condition"
-        reader.check_syntax(_block(statement.get("Condition", {})))
+        reader.check_syntax(_block(statement.get("Condition", {})), self._version)
         is_deny = statement["Effect"] == "Deny"
         return Statement(statement.get("Sid", ""), is_deny, _NOBODY, False, NOTHING, False, (), 0, is_static=True)
 
@@ -506,9 +554,7 @@ class _Reader:
     def _read_resources(self, written: tuple[str, ...], find_variable: FindKey | None) -> tuple[Operands | None, int]:
         """Returns the compiled resources (None if they include `*`), and the estimated cost of matching them."""
         self._reading.spend(READ_LIST_STEPS + READ_RESOURCE_STEPS * len(written) + legacy_steps(written, self._reading))
-        templates = read_resources(
-            written, find_variable, self._reading, skip_other_services=self._is_extended_identity
-        )
+        templates = read_resources(written, find_variable, self._reading, skip_other_services=self.skips_arns)
         resources, with_variables = None, "${" in "".join(written)
         if "*" not in written:
             resources = Operands.compile(_ANY_ARN.operator, templates, self._reading, with_variables=with_variables)
@@ -528,17 +574,24 @@ class _Reader:
             raise ElementMalformed("Has prohibited field Resource.")
 
 
-def _read_tagging(
-    statement: dict[str, Any], version: int, other_services: frozenset[str], has_variables: bool, meter: Meter
+def _read_lazily(
+    statement: dict[str, Any],
+    version: int,
+    other_services: frozenset[str],
+    has_variables: bool,
+    meter: Meter,
+    *,
+    skips_arns: bool = True,
 ) -> Statement:
+    """Compiles the resources and conditions. The caller has matched the action."""
     meter.spend(READ_STATEMENT_STEPS)
     keys = StatementKeys(
         version, statement["Effect"] == "Allow", other_services=other_services, has_session_claims=True
     )
     conditions = ConditionReader(on_key=False, has_variables=has_variables, reading=meter)
-    return _Reader(PolicyKind.IDENTITY, meter, version).evaluated(
-        statement, (GET_RESOURCES,), keys, _NOBODY, conditions
-    )
+    reader = _Reader(PolicyKind.IDENTITY, meter, version)
+    reader.skips_arns &= skips_arns
+    return reader.evaluated(statement, (GET_RESOURCES,), keys, _NOBODY, conditions)
 
 
 def _unknown(value: Any, known: Set[str]) -> str:

@@ -11,20 +11,22 @@ Source: IAM User Guide, "Condition operators".
 """
 
 import re
-from base64 import b64decode
 from calendar import timegm
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from functools import lru_cache
-from ipaddress import IPv6Address, IPv6Network, ip_address, ip_network
 from operator import eq, ge, gt, le, lt
 from typing import Any, Final
+
+from msgspec import Struct
 
 from keycluster.cluster.policies.arns import check_arn, matches_arn, resolve_arn
 from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.condition_keys import ValueType, fold
 from keycluster.cluster.policies.patterns import LOOKUP_STEPS, Matcher, Template, ValueOf, literal, matches_any, resolve
+from keycluster.cluster.policies.value_syntax import IPV4, MAPPED, parse_address, parse_base64
 
 Comparison = Callable[[Sequence[Template], Meter], Matcher]
 """Compiles a policy's values into a matcher. Raises ValueError for a value that doesn't have the operator's type."""
@@ -41,9 +43,7 @@ _DATE: Final = re.compile(
 )
 _SECONDS: Final = re.compile(r"[0-9]{5,12}")  # Four digits are a year.
 _NETWORK: Final = re.compile(r"[0-9A-Fa-f:.]+(/[0-9]{1,3})?")
-_OCTET: Final = r"(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
-_IPV4_NETWORK: Final = re.compile(rf"{_OCTET}\.{_OCTET}\.{_OCTET}\.{_OCTET}(?:/(0?3[0-2]|0?[0-2]?[0-9]))?")
-_MAPPED: Final = IPv6Network("::ffff:0:0/96")
+_IPV4_NETWORK: Final = re.compile(rf"{IPV4}(?:/(0?3[0-2]|0?[0-2]?[0-9]))?")
 
 
 @lru_cache(maxsize=64)
@@ -83,30 +83,35 @@ def _texts(values: Sequence[Template]) -> list[str]:
 
 
 def _ordered(parse: Callable[[str], Any], holds: Callable[[Any, Any], bool]) -> Comparison:
-    def compare(values: Sequence[Template], _meter: Meter) -> Matcher:
-        bounds = [parse(text) for text in _texts(values)]
-
-        def matches(value: str) -> bool:
-            try:
-                found = parse(value)
-            except ValueError:
-                return False
-            for bound in bounds:  # noqa: SIM110  # There is usually only one, and a generator would cost more.
-                if holds(found, bound):
-                    return True
+    def matches(bounds: tuple[Any, ...], value: str) -> bool:
+        try:
+            found = parse(value)
+        except ValueError:
             return False
+        for bound in bounds:  # noqa: SIM110  # There is usually only one, and a generator would cost more.
+            if holds(found, bound):
+                return True
+        return False
 
-        return Matcher(matches, LOOKUP_STEPS + BOUND_STEPS * len(bounds))
+    def compare(values: Sequence[Template], _meter: Meter) -> Matcher:
+        bounds = tuple(map(parse, _texts(values)))
+        return Matcher(matches, bounds, LOOKUP_STEPS + BOUND_STEPS * len(bounds))
 
     return compare
+
+
+class _Folded(Struct, frozen=True, gc=False):
+    allowed: frozenset[str]
+    longest: int
+
+    def has(self, value: str) -> bool:
+        return len(value) <= self.longest and fold(value) in self.allowed
 
 
 def _ignoring_case(values: Sequence[Template], _meter: Meter) -> Matcher:
     allowed = frozenset(map(fold, _texts(values)))
     longest = max(map(len, allowed), default=0)
-    return Matcher(
-        lambda value: len(value) <= longest and fold(value) in allowed, 2 * LOOKUP_STEPS + FOLD_STEPS * longest
-    )
+    return Matcher(_Folded.has, _Folded(allowed, longest), 2 * LOOKUP_STEPS + FOLD_STEPS * longest)
 
 
 def _resolve_to_fold(template: Template, value_of: ValueOf, meter: Meter) -> Template | None:
@@ -122,48 +127,55 @@ def _boolean(values: Sequence[Template], meter: Meter) -> Matcher:
     return _ignoring_case(values, meter)
 
 
-def _binary(values: Sequence[Template], _meter: Meter) -> Matcher:
-    allowed = frozenset(b64decode(text, validate=True) for text in _texts(values))
-    return Matcher(lambda value: value.encode(errors="surrogatepass") in allowed, 2 * LOOKUP_STEPS, 4)
+def _binary(values: Sequence[Template], meter: Meter) -> Matcher:
+    allowed = frozenset(parse_base64(text, meter.version) for text in _texts(values))
+    return Matcher(_has_bytes, allowed, 2 * LOOKUP_STEPS, 4)
+
+
+def _has_bytes(allowed: frozenset[bytes], value: str) -> bool:
+    return value.encode(errors="surrogatepass") in allowed
 
 
 def _network(text: str) -> tuple[int, int, int]:
     """Parses an address range into its IP version, its number of host bits, and its network bits."""
-    if found := _IPV4_NETWORK.fullmatch(text):  # Policies list these by the thousand, and `ip_network` is slow.
+    if found := _IPV4_NETWORK.fullmatch(text):  # Policies list these by the thousand, and `ipaddress` is slow.
         a, b, c, d, length = map(int, found.groups("32"))
         return 4, 32 - length, (a << 24 | b << 16 | c << 8 | d) >> 32 - length
     if _NETWORK.fullmatch(text) is None:
         raise ValueError(f"{text} is not an address range")
-    network = ip_network(text, strict=False)
-    if isinstance(network, IPv6Network) and network.subnet_of(_MAPPED):
+    written, _, prefix = text.partition("/")
+    free, address = 128 - int(prefix or 128), None
+    with suppress(ValueError):
+        address = parse_address(written)
+    if address is None or ":" not in written or free < 0:
+        raise ValueError(f"{text!r} does not appear to be an IPv4 or IPv6 network")
+    if free <= 32 and int(address) >> 32 == MAPPED:
         raise ValueError(f"{text} is IPv4, and has to be written so")
-    free = network.max_prefixlen - network.prefixlen
-    return network.version, free, int(network.network_address) >> free
+    return 6, free, int(address) >> free
 
 
 @lru_cache(maxsize=64)
 def _host(text: str) -> tuple[int, int]:
     """Parses an address into its IP version and its value as an integer. Raises ValueError."""
-    address = ip_address(text)
-    if isinstance(address, IPv6Address):
-        address = address.ipv4_mapped or address  # A dual-stack socket reports IPv4 callers in this form.
-    return address.version, int(address)
+    bits = int(address := parse_address(text))
+    # A dual-stack socket reports IPv4 callers in the mapped form.
+    return (4, bits & 0xFFFF_FFFF) if bits >> 32 == MAPPED else (address.version, bits)
 
 
 def _address(values: Sequence[Template], _meter: Meter) -> Matcher:
     networks = tuple(map(_network, _texts(values)))
+    return Matcher(_has_host, networks, LOOKUP_STEPS + BOUND_STEPS * len(networks), 20)
 
-    def matches(value: str) -> bool:
-        try:
-            version, bits = _host(value)
-        except ValueError:
-            return False
-        for of, free, fixed in networks:  # noqa: SIM110  # A generator would cost more.
-            if version == of and bits >> free == fixed:
-                return True
+
+def _has_host(networks: tuple[tuple[int, int, int], ...], value: str) -> bool:
+    try:
+        version, bits = _host(value)
+    except ValueError:
         return False
-
-    return Matcher(matches, LOOKUP_STEPS + BOUND_STEPS * len(networks), 20)
+    for of, free, fixed in networks:  # noqa: SIM110  # A generator would cost more.
+        if version == of and bits >> free == fixed:
+            return True
+    return False
 
 
 @dataclass(frozen=True, slots=True)

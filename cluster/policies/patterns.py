@@ -14,8 +14,9 @@ Source: IAM User Guide, "Condition operators" (wildcards), "Variables and tags".
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
-from typing import Final, NamedTuple
+from itertools import repeat
+from operator import contains
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -23,7 +24,6 @@ from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.condition_keys import ConditionKey, fold
 
-Match = Callable[[str], bool]
 FindKey = Callable[[str, bool], tuple[ConditionKey, str]]
 """Returns a policy variable's condition key and suffix, given its name and whether it has a default."""
 
@@ -59,7 +59,7 @@ class Glob(Struct, frozen=True, gc=False):
     text: str
 
 
-class Variable(NamedTuple):
+class Variable(Struct, frozen=True, gc=False):
     """A policy variable: `${aws:username}` or `${aws:username, 'default'}`."""
 
     key: ConditionKey
@@ -83,41 +83,49 @@ class BadVariable(ValueError):
     """A policy variable that is malformed, or that refers to a multi-valued key."""
 
 
-class Matcher(Struct, frozen=True, gc=False):
-    """A predicate on one value, together with its worst-case cost."""
+class Matcher(Struct, frozen=True, eq=False, gc=False):
+    """A predicate on one value, together with its worst-case cost.
 
-    _predicate: Match
+    The predicate takes `_operand` as its first argument. A closure would be several more objects that the garbage
+    collector scans for each cached policy, and so would lists and sets in the operand.
+    """
+
+    _predicate: Callable[[Any, str], bool]
+    _operand: Any
     steps: int
     steps_per_character: int = 1
 
     def matches(self, value: str, meter: Meter) -> bool:
         meter.spend(self.steps + len(value) * self.steps_per_character)
-        return self._predicate(value)
+        return self._predicate(self._operand, value)
 
     def each(self, values: Sequence[str], meter: Meter) -> Iterator[bool]:
         """Charges for all values, and matches them lazily."""
         meter.spend(self.cost(len(values), sum(map(len, values))))
-        return map(self._predicate, values)
+        return map(self._predicate, repeat(self._operand), values)
 
     def either(self, other: Matcher) -> Matcher:
-        first, second = self._predicate, other._predicate
-        return Matcher(
-            lambda value: first(value) or second(value),
-            self.steps + other.steps,
-            self.steps_per_character + other.steps_per_character,
-        )
+        steps_per_character = self.steps_per_character + other.steps_per_character
+        return Matcher(Matcher._matches_either, (self, other), self.steps + other.steps, steps_per_character)
+
+    @staticmethod
+    def _matches_either(both: tuple[Matcher, Matcher], value: str) -> bool:
+        first, second = both
+        return first._predicate(first._operand, value) or second._predicate(second._operand, value)
 
     def of_folded(self) -> Matcher:
         """Returns a matcher that folds a value's case first. Its cost is that for ASCII values."""
-        predicate = self._predicate
-        return Matcher(lambda value: predicate(fold(value)), self.steps + LOOKUP_STEPS, self.steps_per_character + 1)
+        return Matcher(Matcher._matches_folded, self, self.steps + LOOKUP_STEPS, self.steps_per_character + 1)
+
+    def _matches_folded(self, value: str) -> bool:
+        return self._predicate(self._operand, fold(value))
 
     def cost(self, values: int, characters: int) -> int:
         """Returns the steps needed to match `values` values with a total length of `characters`."""
         return values * self.steps + characters * self.steps_per_character
 
 
-NOTHING: Final = Matcher(lambda _: False, 0, 0)
+NOTHING: Final = Matcher(contains, (), 0, 0)
 
 
 _State = dict[str, "_State"]
@@ -298,9 +306,9 @@ def _positions(value: str, letter: str) -> int:
     return int("1".join(["0" * len(between) for between in value.split(letter)])[::-1] or "0", 2)
 
 
-Pattern = Sequence[str | _Gapped]
+Pattern = tuple[str | _Gapped, ...]
 """A wildcard pattern, split into the parts before, between and after its `*` wildcards."""
-Parts = tuple[list[tuple[int, str]], list[tuple[int, Pattern]]]
+Parts = tuple[tuple[tuple[int, str], ...], tuple[tuple[int, Pattern], ...]]
 """A pattern's parts between colons, with their positions: the literal ones, and those with wildcards."""
 
 
@@ -308,7 +316,7 @@ def pattern_of(template: Template, meter: Meter) -> Pattern:
     """Splits a parsed policy string, which must have no variables, at its `*` wildcards."""
     if len(template) == 1 and isinstance(template[0], Glob) and "?" not in template[0].text:
         charge_wildcards(template[0].text, meter)
-        return template[0].text.split("*")
+        return tuple(template[0].text.split("*"))
     pieces = [[""]]
     for token in template:
         if isinstance(token, Glob):
@@ -319,7 +327,7 @@ def pattern_of(template: Template, meter: Meter) -> Pattern:
             pieces += others
         elif isinstance(token, str):
             pieces[-1][-1] += token
-    return [texts[0] if len(texts) == 1 else _Gapped(texts) for texts in pieces]
+    return tuple(texts[0] if len(texts) == 1 else _Gapped(texts) for texts in pieces)
 
 
 def _pattern_steps(pattern: Pattern) -> tuple[int, int]:
@@ -372,14 +380,21 @@ def matches_any(templates: Sequence[Template], meter: Meter) -> Matcher:
             more, more_per_character = _pattern_steps(pattern)
             steps, per_character = steps + more, per_character + more_per_character
     if not (prefixes or patterns):
-        return Matcher(exact.__contains__, steps)
-    return Matcher(partial(_matches_one, exact or (), tuple(prefixes), patterns), steps + LOOKUP_STEPS, per_character)
+        return Matcher(contains, frozenset(exact), steps)
+    choices = _Choices(frozenset(exact) or (), tuple(prefixes), tuple(patterns))
+    return Matcher(_matches_one, choices, steps + LOOKUP_STEPS, per_character)
 
 
-def _matches_one(exact: set[str] | tuple[()], prefixes: tuple[str, ...], patterns: list[Pattern], value: str) -> bool:
-    if value in exact or value.startswith(prefixes):
+class _Choices(Struct, frozen=True, gc=False):
+    exact: frozenset[str] | tuple[()]
+    prefixes: tuple[str, ...]
+    patterns: tuple[Pattern, ...]
+
+
+def _matches_one(choices: _Choices, value: str) -> bool:
+    if value in choices.exact or value.startswith(choices.prefixes):
         return True
-    for pattern in patterns:  # noqa: SIM110  # A generator costs more than most matches.
+    for pattern in choices.patterns:  # noqa: SIM110  # A generator costs more than most matches.
         if _matches(pattern, value):
             return True
     return False
@@ -392,10 +407,11 @@ def matches_parts(by_parts: list[Parts], count: int) -> Matcher:
         for _, pattern in patterns:
             more, more_per_character = _pattern_steps(pattern)
             steps, per_character = steps + more, per_character + more_per_character
-    return Matcher(partial(_matches_parts, by_parts, count), steps, per_character)
+    return Matcher(_matches_parts, (tuple(by_parts), count), steps, per_character)
 
 
-def _matches_parts(by_parts: list[Parts], count: int, value: str) -> bool:
+def _matches_parts(operand: tuple[tuple[Parts, ...], int], value: str) -> bool:
+    by_parts, count = operand
     found = value.split(":", count - 1)
     if len(found) < count:
         return False

@@ -18,6 +18,7 @@ LINKED_PATH: Final = "/aws-service-role/"
 """The path prefix of service-linked roles, which is followed by the service principal. CreateRole rejects it
 (`schema/iam/services.py`)."""
 SERVICE: Final = "AWSService"
+ROLES_ANYWHERE: Final = "rolesanywhere.amazonaws.com"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,8 @@ class Principal:
     """The names by which a Deny applies to this principal: its account, its user or role, and its session."""
     service: str = ""
     """The service that is acting for the account, such as `objects.amazonaws.com`. Empty if there is none."""
+    anchor: str = ""
+    """The value of `aws:SourceArn`: the trust anchor's ARN, for a certificate's holder."""
 
     @property
     def is_root(self) -> bool:
@@ -98,6 +101,18 @@ def web_identity(provider_arn: str) -> Principal:
     """
     arn = provider_arn
     return Principal("", arn, arn, "", "", "FederatedUser", (arn,), (EVERYBODY, arn))
+
+
+def certificate_holder(anchor_arn: str) -> Principal:
+    """Returns the principal that presents a certificate to a trust anchor.
+
+    Only a trust policy that names the service can allow it. It has the anchor's account, so that a guardrail's or a
+    trust policy's Deny for that account applies.
+    """
+    account, chain = Arn.of(anchor_arn).account, (EVERYBODY, ROLES_ANYWHERE)
+    return Principal(
+        account, anchor_arn, anchor_arn, "", "", SERVICE, (ROLES_ANYWHERE,), (*chain, account), anchor=anchor_arn
+    )
 
 
 class NamedIdentity(Struct, frozen=True, gc=False):

@@ -22,6 +22,7 @@ _OPENINGS: Final = {
     "StringLike": re.compile(r"[*?]|\$\{"),
 }
 """The operators that can restrict a claim. Each finds the first part of a value that the caller may choose."""
+_ANCHOR_ARN: Final = re.compile(r"arn:[a-z-]+:rolesanywhere:[a-z0-9-]+:[0-9]{12}:trust-anchor/[0-9a-f-]{36}")
 _IN_EVERY_TOKEN: Final = frozenset({"oidc:aud", "oidc:exp", "oidc:iss", "oidc:sub"})
 CLAIMS_OF_NO_SUBJECT: Final = frozenset(
     {"oidc:aud", "oidc:azp", "oidc:exp", "oidc:iat", "oidc:iss", "oidc:nbf", "oidc:oaud"}
@@ -51,6 +52,31 @@ def trust_problem(document: Document) -> str:
             for problem in find(statement):
                 return f"Statement {number} {problem}."
     return ""
+
+
+def anchor_problem(document: Document) -> str:
+    """Like `trust_problem`, for a statement that admits the certificates of every trust anchor (rule M3).
+
+    Whoever may create an anchor could otherwise assume the role, with a CA of their own.
+    """
+    for number, statement in enumerate(document.statements, 1):
+        if statement.admits_certificates and not any(map(_names_anchors, statement.conditions)):
+            return (
+                f"Statement {number} admits certificates from any trust anchor. Add an ArnEquals condition on "
+                "aws:SourceArn with the anchor's ARN, without wildcards."
+            )
+    return ""
+
+
+def named_anchors(document: Document) -> list[str]:
+    """Returns the ARNs of the trust anchors that a trust policy may admit."""
+    admitting = () if anchor_problem(document) else (one for one in document.statements if one.admits_certificates)
+    return [arn for one in admitting for test in filter(_names_anchors, one.conditions) for arn in test.values]
+
+
+def _names_anchors(condition: WrittenCondition) -> bool:
+    is_exact = condition.operator.removeprefix(ANY) in (*_OPENINGS, "ArnEquals", "ArnLike")
+    return is_exact and condition.key.name == "aws:SourceArn" and all(map(_ANCHOR_ARN.fullmatch, condition.values))
 
 
 def _issuers(statement: Statement) -> list[str]:

@@ -7,7 +7,7 @@ sender's term but not its sender, which is known from the authenticated link.
 
 from collections.abc import Collection
 from enum import IntEnum
-from typing import Annotated, Final
+from typing import Annotated, Final, override
 
 import msgspec
 
@@ -40,6 +40,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     kind: EntryKind
     payload: bytes
 
+    @override
     def __repr__(self) -> str:
         """Omits the payload, because commands carry key tokens."""
         return f"Entry(term={self.term}, index={self.index}, {self.kind.name}, {len(self.payload)} bytes)"
@@ -210,6 +211,7 @@ class InstallSnapshot(RaftMessage, frozen=True, tag=6):
     offset: Count
     data: bytes
 
+    @override
     def __repr__(self) -> str:
         """Omits the chunk's bytes."""
         return (

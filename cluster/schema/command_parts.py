@@ -1,6 +1,6 @@
 """Base classes of the commands in the log. Each command is in the module of its subject."""
 
-from typing import ClassVar, Final
+from typing import ClassVar, Final, override
 
 from msgspec import Struct
 
@@ -34,6 +34,7 @@ class NewBackingKey(Part, frozen=True):
     id: bytes
     token: bytes
 
+    @override
     def __repr__(self) -> str:
         return f"NewBackingKey(id={self.id.hex()})"
 

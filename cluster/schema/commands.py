@@ -25,12 +25,13 @@ from msgspec.structs import replace
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
-from keycluster.cluster.schema.iam.credentials import WebIdentity
+from keycluster.cluster.schema.iam.credentials import LoginCertificate, WebIdentity
 from keycluster.cluster.schema.iam.identities import IdentityKind
 from keycluster.cluster.schema.iam.issuers import issuer_name
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.types import AccountId, ClusterTime, RunningTime
 from keycluster.cluster.versions import KNOWN, Since, encode, version_of
+from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import KmsError, UnsupportedOperationException, error_of
 from keycluster.cluster.wire.shape import without_secrets
@@ -76,7 +77,7 @@ class Caller(Part, frozen=True):
     credential_version: int
     source: str  # The request's source address, or the proposing node's id for an internal command.
     # The unique id of the user or role, from the access key's record. For an identity token: its issuer, audience and
-    # subject, separated by newlines because each may contain colons.
+    # subject, separated by newlines because each may contain colons. For a certificate: `LoginCertificate.identity`.
     identity: Annotated[str, Since(2)] = ""
     secure: Annotated[bool, Since(features.SECURE_TRANSPORT.since)] = False
     """Whether the request arrived over TLS, for policy conditions."""
@@ -95,7 +96,7 @@ class Caller(Part, frozen=True):
 
     @property
     def is_web_identity(self) -> bool:
-        """Whether the caller presented an identity token instead of an access key. It can only assume a role."""
+        """Whether the caller presented an identity token or a certificate. It can only start a session."""
         return not self.access_key_id and bool(self.identity)
 
     @property
@@ -127,7 +128,7 @@ def region_caller(source: str) -> Caller:
 
 
 def web_identity_caller(account: AccountId, web_identity: WebIdentity, source: str) -> Caller:
-    """Returns the caller for a verified identity token. `account` is the account of the requested role."""
+    """Returns the caller for a verified identity token. `account` is that of the requested role or binding."""
     named = [value for claim in ("aud", "sub") for value in web_identity.values(claim)[:1]]
     who = (issuer_name(web_identity.issuer), *named)
     principal, identity = ":".join(who), "\n".join(who)
@@ -139,6 +140,19 @@ def web_identity_caller(account: AccountId, web_identity: WebIdentity, source: s
         source=source,
         identity=identity,
         token_digest=web_identity.digest,
+    )
+
+
+def certificate_caller(certificate: LoginCertificate, source: str) -> Caller:
+    """Returns the caller for a certificate. Its account is that of the trust anchor."""
+    return Caller(
+        AccountId(account_of(certificate.anchor_arn)),
+        certificate.anchor_arn,
+        access_key_id="",
+        credential_version=0,
+        source=source,
+        identity=certificate.identity,
+        token_digest=certificate.fingerprint,
     )
 
 
@@ -198,6 +212,7 @@ class Receipt(Part, frozen=True):
     era: Annotated[int, Since(4)] = 0  # The `ClockRecord.era` of `time`.
     trails: Annotated[tuple[str, ...], Since(5)] = ()
     """The accounts that get a copy of the record even if they own none of `resources`. "" is the region's trail."""
+    approved_by: Annotated[tuple[str, ...], Since(8)] = ()  # The names of the officers who approved it.
 
 
 class Outcome(Part, frozen=True):

@@ -19,7 +19,7 @@ class SentBy(Enum):
     """The callers from which `apply` accepts a command."""
 
     ACCOUNT = "any access key, if policies allow the operation's action"
-    TOKEN = "the holder of an identity token"  # noqa: S105
+    TOKEN = "the holder of an identity token or a certificate"  # noqa: S105
     OPERATOR = "an operator's access key"
     REGION = "a node, on the region's own behalf"
 
@@ -41,6 +41,10 @@ class Footprint(NamedTuple):
     managed_policy: str = ""
     """The ARN of a managed policy."""
     instance_profile: str = ""
+    certificate_resource: str = ""
+    """The id of a trust anchor, profile or CRL."""
+    crl_entries: int | None = 0
+    """The number of revoked certificates whose sessions `apply` looks up. None stands for all of the stored CRL's."""
     assumed_role: str = ""
     """The ARN of a role whose trust policy is evaluated."""
     new_policy: str | None = None

@@ -6,6 +6,7 @@ The functions in `declaration.py` complete it with its plane and its audit field
 import re
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
+from typing import Final
 
 from keycluster.cluster.wire.errors import KmsError, KMSInternalException
 
@@ -16,6 +17,7 @@ class Service(StrEnum):
     KMS = "kms"
     IAM = "iam"
     STS = "sts"
+    ROLES_ANYWHERE = "rolesanywhere"
     KEYCLUSTER = "keycluster"
 
 
@@ -54,7 +56,12 @@ class Scope(StrEnum):
     """All that `read` allows, and every account's reads, whatever its policies say. It can use no key."""
     ACCOUNTS = "accounts"
     """Creates a limited number of accounts without approvals, and lists and suspends accounts."""
+    CUSTODY = "custody"
+    """Only for a binding: `daily`, and under a quorum also the operations that affect custody."""
     ALL = "all"
+
+
+DAILY_SCOPES: Final = (Scope.DAILY, Scope.CUSTODY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +141,7 @@ def kms_operation(
 
 
 def iam_operation(name: str, summary: str, *, refused: tuple[str, ...] = (), clearances: int = 1) -> Operation:
-    """Describes an operation of AWS IAM or AWS STS. `name` begins with the service, and is also the action."""
+    """Describes an operation of IAM, STS or Roles Anywhere. `name` begins with the service, and is the action."""
     operation = Operation(name, Plane.READ, None, KMSInternalException, summary, name)
     return replace(operation, service=Service(name.partition(":")[0]), refused=refused, clearances=clearances)
 
@@ -152,6 +159,7 @@ def native_operation(
 ) -> Operation:
     """Describes an operation that AWS lacks, and that a policy can allow."""
     operation = Operation(name, Plane.READ, key_states, unavailable, summary, action, service=Service.KEYCLUSTER)
+    scopes = (*scopes, Scope.CUSTODY) if Scope.DAILY in scopes else scopes
     return replace(operation, clearances=clearances, hides_its_time=hides_its_time, scopes=scopes)
 
 
@@ -163,5 +171,11 @@ def operator_operation(
     The scope `daily` has all without `custody`. Clear `is_daily` for a read of accounts' policies or grants.
     """
     scopes = (*scopes, Scope.DAILY) if is_daily and not custody else scopes
+    scopes = (*scopes, Scope.CUSTODY) if custody and Scope.DAILY not in scopes else scopes
     operation = native_operation(name, summary, action=f"keycluster:{name}", scopes=scopes)
     return replace(operation, plane=Plane.OPERATOR, shown=shown, custody=custody)
+
+
+def trusted_operation(name: str, summary: str, *, shown: tuple[str, ...] = ()) -> Operation:
+    """Describes an operator's operation that needs no approval, but is only for the scopes that may ask for one."""
+    return replace(operator_operation(name, summary, custody=False, scopes=(), shown=shown), scopes=(Scope.CUSTODY,))

@@ -45,6 +45,7 @@ from keycluster.cluster.schema.keys import (
     last_use,
     lifecycle,
     macs,
+    material_states,
     policies,
     search,
     tags,
@@ -57,9 +58,13 @@ from keycluster.cluster.schema.region import (
     archive,
     backups,
     clock,
+    copies,
     custody,
+    dry_runs,
     founding,
     members,
+    operator_sessions,
+    operators,
     public_address,
     quotas,
     restore,
@@ -68,6 +73,10 @@ from keycluster.cluster.schema.region import (
 )
 from keycluster.cluster.schema.region import rotation as region_rotation
 from keycluster.cluster.schema.replay import revocations
+from keycluster.cluster.schema.roles_anywhere import logins as certificate_logins
+from keycluster.cluster.schema.roles_anywhere import resources as certificate_resources
+from keycluster.cluster.schema.thefts import bulk_changes, containment
+from keycluster.cluster.schema.thefts import items as theft_items
 
 DECLARATIONS: Final = (
     *encryption.DECLARATIONS,
@@ -82,6 +91,7 @@ DECLARATIONS: Final = (
     *grants.DECLARATIONS,
     *grant_origins.DECLARATIONS,
     *key_rotation.DECLARATIONS,
+    *material_states.DECLARATIONS,
     *imports.DECLARATIONS,
     *last_use.DECLARATIONS,
     *stores.DECLARATIONS,
@@ -102,6 +112,8 @@ DECLARATIONS: Final = (
     *user_role_policy_tags.DECLARATIONS,
     *sessions.DECLARATIONS,
     *oidc_providers.DECLARATIONS,
+    *certificate_resources.DECLARATIONS,
+    *certificate_logins.DECLARATIONS,
     *issuers.DECLARATIONS,
     *services.DECLARATIONS,
     *organisations.DECLARATIONS,
@@ -120,6 +132,9 @@ DECLARATIONS: Final = (
     *custody.DECLARATIONS,
     *account_lifecycle.DECLARATIONS,
     *guardrail.DECLARATIONS,
+    *copies.DECLARATIONS,
+    *operators.DECLARATIONS,
+    *operator_sessions.DECLARATIONS,
     *quotas.DECLARATIONS,
     *clock.DECLARATIONS,
     *backups.DECLARATIONS,
@@ -127,8 +142,12 @@ DECLARATIONS: Final = (
     *take_back.DECLARATIONS,
     *public_address.DECLARATIONS,
     *settings.DECLARATIONS,
+    *dry_runs.DECLARATIONS,
     *restore.DECLARATIONS,
     *region_rotation.DECLARATIONS,
+    *containment.DECLARATIONS,
+    *bulk_changes.DECLARATIONS,
+    *theft_items.DECLARATIONS,
     *revocations.DECLARATIONS,
 )
 OPERATIONS: Final = {one.name: one.operation for one in DECLARATIONS if one.operation is not None}

@@ -45,7 +45,7 @@ class Table(IntEnum):
     AUDIT_FILES = 20  # account 12 ‖ log index u64 ‖ position u16. Audit files that no digest lists yet.
     AUDIT_CHAINS = 21  # account 12
     DIGEST_KEY = 22  # empty: there is only one row.
-    KEY_USES = 23  # key id, a user's access key id (from version 3 on) or a role's unique id (from version 4 on)
+    KEY_USES = 23  # key id; later also the name of an access key, role or material (`state_machine/keys/last_use.py`)
     HSM_CLUSTERS = 24  # account 12 ‖ cluster id. Tables 24 to 28 are defined in `key_stores/records.py`.
     KEY_STORES = 25  # custom key store id
     ACCOUNT_KEY_STORES = 26  # account 12 ‖ custom key store id; the row is empty.
@@ -116,6 +116,16 @@ class Table(IntEnum):
     SUSPENSIONS = 110  # account 12
     ACCOUNT_SWEEPS = 111  # account 12 ‖ log index u64
     GUARDRAIL = 112  # empty: there is at most one row.
+    SCRUBS = 113  # node id. Tables 113 to 115 are defined in `region/copies.py`, from version 8 on.
+    FORMER_PLACES = 114  # name
+    FORMER_TIMELINES = 115  # timeline
+    OPERATOR_BINDINGS = 116  # name. It is in `region/operators.py`, from version 8 on.
+    PEOPLE = 117  # the person's id. It is in `iam/people.py`, from version 8 on.
+    TRUST_ANCHORS = 120  # account 12 ‖ id, like the next three. They are in `roles_anywhere/`, from version 8 on.
+    CERTIFICATE_PROFILES = 121
+    CRLS = 122
+    CRL_FILES = 123  # The row is the imported file.
+    THEFTS = 126  # "theft" or "permit". Defined in `thefts/records.py`, from version 8 on.
 
 
 class Record(Struct, frozen=True, array_like=True, gc=False):

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from keycluster.cluster import features
 from keycluster.cluster.authorisation.authorise import (
@@ -38,13 +39,21 @@ from keycluster.cluster.raft.messages import (
     decode_membership_entry,
     decode_version,
 )
-from keycluster.cluster.schema.commands import STAMP_BYTES, Command, CommandMalformed, Outcome, decode_payload
+from keycluster.cluster.schema.commands import (
+    NO_REQUEST_ID,
+    STAMP_BYTES,
+    Command,
+    CommandMalformed,
+    Outcome,
+    decode_command,
+    decode_payload,
+)
 from keycluster.cluster.schema.declaration import SentBy
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
-from keycluster.cluster.schema.operation import Scope
+from keycluster.cluster.schema.operation import DAILY_SCOPES
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateWriter
-from keycluster.cluster.schema.region.clock import ClockRecord
+from keycluster.cluster.schema.region.clock import ClockRecord, load_clock
 from keycluster.cluster.schema.region.founding import FoundRegion
 from keycluster.cluster.schema.region.records import RegionRecord, load_region, region_version
 from keycluster.cluster.state_machine.audit import journal
@@ -58,7 +67,7 @@ from keycluster.cluster.state_machine.region.version import raise_version
 from keycluster.cluster.state_machine.registry import HANDLERS
 from keycluster.cluster.state_machine.requests import check_age, is_remembered, make_room, recall, remember
 from keycluster.cluster.state_machine.transition import Transition
-from keycluster.cluster.types import LogIndex
+from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.versions import FIRST, encode
 from keycluster.cluster.wire.errors import AccessDeniedException, AlreadyExistsException, KmsError, KMSInternalException
 
@@ -90,6 +99,20 @@ def apply_entry(state: StateWriter, entry: Entry) -> Outcome:
         return Outcome(ok=NOTHING)
     require(entry.kind is EntryKind.COMMAND, f"{entry} reached the key state machine")
     return _apply_command(state, entry)
+
+
+def apply_unlogged(state: StateWriter, encoded: bytes, index: LogIndex, now: ClusterTime) -> Outcome:
+    """Applies a caller's command that is in no log, for a dry run. `state` must be discarded afterwards."""
+    region, clock = load_region(state), load_clock(state)
+    if region is None or clock is None:
+        raise KMSInternalException("There is no region yet")
+    # Without a request id no outcome is stored, and none of a real request is recalled.
+    command = replace(decode_command(encoded, region.version), request_id=NO_REQUEST_ID, asked=clock.running_ns)
+    committed = _Committed(state, region, index, replace(clock, time=max(clock.time, now)), command, encoded)
+    try:
+        return _carry_out_callers(committed)
+    except KmsError as refusal:
+        return _refused(refusal, region.version)
 
 
 def _apply_membership(state: StateWriter, payload: bytes) -> Outcome:
@@ -181,7 +204,7 @@ def _judge(committed: _Committed, access_key: AccessKeyRecord | None) -> Outcome
     try:
         if access_key is not None and access_key.scope:
             # Scopes name operations. Older versions' stored errors name the command, such as BeginRemoveMember.
-            check_scope(access_key.scope, declared.event if access_key.scope == Scope.DAILY else name)
+            check_scope(access_key.scope, declared.event if access_key.scope in DAILY_SCOPES else name)
         elif access_key is not None and sent_by is not SentBy.ACCOUNT:
             authorise_operator(access_key, f"keycluster:{name}")
         if sent_by not in ((SentBy.TOKEN,) if access_key is None else (SentBy.ACCOUNT, SentBy.OPERATOR)):
@@ -218,7 +241,9 @@ def _run(transition: Transition, committed: _Committed) -> Outcome:
         if transition.operation is not None and transition.clearances < transition.operation.clearances:
             raise KMSInternalException(f"{type(body).__name__} was not authorised")
         ok = NOTHING if response is None else encode(response)
-        return Outcome(ok=ok, receipt=journal.note_change(transition, committed.command, committed.encoded, ok))
+        approved_by = () if permit is None else permit.approved_by
+        receipt = journal.note_change(transition, committed.command, committed.encoded, ok, approved_by)
+        return Outcome(ok=ok, receipt=receipt)
 
 
 def _refused(refusal: KmsError, version: int) -> Outcome:

@@ -26,7 +26,7 @@ from keycluster.cluster.schema.records import (
     decode_record,
     store,
 )
-from keycluster.cluster.schema.region.quotas import AccountRecord, SetAccountQuota, load_account
+from keycluster.cluster.schema.region.quotas import AccountRecord, SetAccountQuota, load_account, rate_limit_of
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import admin
@@ -122,12 +122,13 @@ def set_quota(state: StateWriter, body: SetAccountQuota) -> AccountRecord:
         keys_max=account.keys_max if body.keys_max is None else body.keys_max,
         aliases_max=account.aliases_max if body.aliases_max is None else body.aliases_max,
         bytes_max=account.bytes_max if body.bytes_max is None else body.bytes_max,
+        calls_per_second=account.calls_per_second if body.calls_per_second is None else body.calls_per_second,
     )
     store(state, Table.ACCOUNTS, account_row(body.account), changed)
     return changed
 
 
-def as_response(account: AccountId, record: AccountRecord) -> admin.AccountQuota:
+def as_response(account: AccountId, record: AccountRecord, default_rate: int) -> admin.AccountQuota:
     return admin.AccountQuota(
         account=account,
         keys=record.keys,
@@ -135,4 +136,6 @@ def as_response(account: AccountId, record: AccountRecord) -> admin.AccountQuota
         keys_max=keys_max(record),
         aliases_max=ALIASES_PER_KEY_MAX if record.aliases_max is None else record.aliases_max,
         bytes_max=bytes_max(record),
+        calls_per_second=rate_limit_of(record, default_rate) or None,
+        has_default_rate_limit=bool(default_rate and not record.calls_per_second) or None,
     )

@@ -33,6 +33,7 @@ from keycluster.cluster.state_machine.keys import (
     imports,
     last_use,
     lifecycle,
+    material_states,
     policies,
     tags,
     take_back,
@@ -44,8 +45,11 @@ from keycluster.cluster.state_machine.region import (
     archive,
     backups,
     clock,
+    copies,
     custody,
     members,
+    operator_sessions,
+    operators,
     public_address,
     quotas,
     restore,
@@ -53,6 +57,9 @@ from keycluster.cluster.state_machine.region import (
 )
 from keycluster.cluster.state_machine.region import rotation as region_rotation
 from keycluster.cluster.state_machine.replay import revocations
+from keycluster.cluster.state_machine.roles_anywhere import logins as certificate_logins
+from keycluster.cluster.state_machine.roles_anywhere import resources as certificate_resources
+from keycluster.cluster.state_machine.thefts import bulk_changes, containment
 
 HANDLERS: Final = handler_table(
     COMMANDS.keys() - {FoundRegion},  # It has no `Transition`, because no region exists yet.
@@ -63,6 +70,7 @@ HANDLERS: Final = handler_table(
     grants.HANDLERS,
     grant_origins.HANDLERS,
     key_rotation.HANDLERS,
+    material_states.HANDLERS,
     imports.HANDLERS,
     last_use.HANDLERS,
     stores.HANDLERS,
@@ -82,6 +90,8 @@ HANDLERS: Final = handler_table(
     user_role_policy_tags.HANDLERS,
     sessions.HANDLERS,
     oidc_providers.HANDLERS,
+    certificate_resources.HANDLERS,
+    certificate_logins.HANDLERS,
     issuers.HANDLERS,
     services.HANDLERS,
     organisations.HANDLERS,
@@ -93,6 +103,9 @@ HANDLERS: Final = handler_table(
     custody.HANDLERS,
     account_lifecycle.HANDLERS,
     erasure.HANDLERS,
+    copies.HANDLERS,
+    operators.HANDLERS,
+    operator_sessions.HANDLERS,
     guardrail.HANDLERS,
     quotas.HANDLERS,
     clock.HANDLERS,
@@ -103,5 +116,7 @@ HANDLERS: Final = handler_table(
     public_address.HANDLERS,
     restore.HANDLERS,
     region_rotation.HANDLERS,
+    containment.HANDLERS,
+    bulk_changes.HANDLERS,
     revocations.HANDLERS,
 )

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final
 
+from msgspec.structs import replace
+
 from keycluster.cluster import features
 from keycluster.cluster.schema.iam.groups import GroupRecord
 from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord
@@ -24,10 +26,12 @@ from keycluster.cluster.schema.records import (
     Table,
     account_of_row,
     decode_record,
+    encode_record,
     load,
     store,
 )
 from keycluster.cluster.schema.region.records import RegionRecord, region_version
+from keycluster.cluster.schema.roles_anywhere.records import AnchorRecord
 from keycluster.cluster.state_machine import policy_review
 from keycluster.cluster.state_machine.quotas import BLOCK_BYTES, count_bytes, in_blocks
 from keycluster.cluster.types import AccountId
@@ -64,12 +68,19 @@ def _user_bytes(row: bytes) -> int:
     return _holder_bytes(row, user) + ACCESS_KEY_BYTES * len(user.access_keys) + INDEX_ROW_BYTES * len(user.groups)
 
 
+def _without_lists(anchor: AnchorRecord) -> int:
+    """CRLs aren't charged, so that a full quota never blocks a revocation. Their number and size are limited."""
+    return in_blocks(encode_record(replace(anchor, crls=())))
+
+
 _CHARGES: Final[dict[int, Callable[[bytes], int]]] = {
     Table.KEYS: lambda row: SHARED_KEY_BYTES * len(decode_record(row, KeyRecord).shared_with),
     Table.ALIASES: lambda _: BLOCK_BYTES,
     Table.HSM_CLUSTERS: in_blocks,
     Table.SESSION_TERMS: in_blocks,
     Table.OIDC_PROVIDERS: in_blocks,
+    Table.TRUST_ANCHORS: lambda row: _without_lists(decode_record(row, AnchorRecord)),
+    Table.CERTIFICATE_PROFILES: in_blocks,
     Table.INSTANCE_PROFILES: lambda row: in_blocks(row) + 2 * INDEX_ROW_BYTES,
     Table.ACCOUNT_KEY_STORES: lambda _: KEY_STORE_BYTES,
     Table.USERS: _user_bytes,

@@ -7,7 +7,7 @@ function. A secret that this module misses is lost when its generation is retire
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, override
 
 from msgspec.structs import replace
 
@@ -43,6 +43,7 @@ class SealedSecret:
         """The authentication tag, which identifies the secret in a command without copying the old ciphertext there."""
         return self.sealed[-TAG_BYTES:]
 
+    @override
     def __repr__(self) -> str:
         return f"SealedSecret({self.bound_to})"
 

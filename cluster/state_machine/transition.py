@@ -42,7 +42,9 @@ from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.iam.people import person_behind
 from keycluster.cluster.schema.keys.grants import CreateGrant
+from keycluster.cluster.schema.keys.last_use import material_use_row
 from keycluster.cluster.schema.keys.records import (
     BackingKey,
     DueKind,
@@ -57,7 +59,7 @@ from keycluster.cluster.schema.keys.states import check_key
 from keycluster.cluster.schema.keys.waiting_periods import WaitingPeriod, destruction_dates, period_row
 from keycluster.cluster.schema.multi_region.records import region_key_row, rotates_itself
 from keycluster.cluster.schema.operation import Operation
-from keycluster.cluster.schema.records import EMPTY_ROW, StateWriter, Table, encode_record, store
+from keycluster.cluster.schema.records import EMPTY_ROW, StateWriter, Table, delete_rows, encode_record, store
 from keycluster.cluster.schema.region.archive import load_archive, unarchived_row
 from keycluster.cluster.schema.region.clock import ClockRecord
 from keycluster.cluster.schema.region.records import RegionRecord
@@ -94,6 +96,19 @@ class Transition:
     unique_ids: dict[str, str] = field(default_factory=dict)  # Of the users, roles and groups named, for the journal.
     concerned: set[str] = field(default_factory=set)
     """The accounts that an operator's write concerns. Each gets a copy of its audit record."""
+
+    @property
+    def caller_name(self) -> str:
+        """Names the caller for people: an operator who has signed on, an access key, or a node."""
+        if self.access_key is None:
+            return f"node {self.caller.source}"
+        return self.access_key.access_key_id if self.access_key.login is None else self.access_key.login.name
+
+    @property
+    def creator_id(self) -> str:
+        """Identifies the caller in a new account's row. An operator's session is soon gone, so its person does."""
+        is_login = self.access_key is not None and self.access_key.login is not None
+        return person_behind(self.access_key) if is_login else self.caller.access_key_id
 
     def __post_init__(self) -> None:
         if self.version >= features.ROW_CHARGES.since:
@@ -193,10 +208,11 @@ class Transition:
             raise InvariantBroken("a command of the region's own asks for a caller's rights")
         return self.operation
 
-    def put_key(self, key: KeyRecord, *, replacing: KeyRecord | None) -> None:
+    def put_key(self, key: KeyRecord, *, replacing: KeyRecord | None, may_exceed_quota: bool = False) -> None:
         """Writes the key's row, and updates its rows in the indexes if they differ from those of `replacing`.
 
-        A multi-Region key is also queued for the regions that need to know of the write.
+        A multi-Region key is also queued for the regions that need to know of the write. A write that
+        `may_exceed_quota`, such as a revocation, still counts towards the quota.
         """
         key = self._awaiting_archive(key)
         if key.multi_region is not None:
@@ -211,7 +227,7 @@ class Transition:
         row, before = encode_record(key), 0 if replacing is None else in_blocks(encode_record(replacing))
         self.state.put(Table.KEYS, key_row(key.key_id), row)
         self.changed = self.arn(key)
-        self._count(key, keys=int(replacing is None), growth=in_blocks(row) - before)
+        self._count(key, keys=int(replacing is None), growth=in_blocks(row) - before, is_exempt=may_exceed_quota)
 
     def _awaiting_archive(self, key: KeyRecord) -> KeyRecord:
         """Marks the held material that this command adds, if the region has an archive."""
@@ -225,10 +241,11 @@ class Transition:
         self.put_key(replace(key, **fields), replacing=key)
 
     def delete_key(self, key: KeyRecord) -> None:
-        """Deletes the key's row, which holds all its key tokens, its index rows, and the record of its last use."""
+        """Deletes the key's row, which holds all its key tokens, its index rows, and the records of its last uses."""
         for table, row in sorted(_index_rows(key)):
             self.state.delete(table, row)
         self.track_periods(key.key_id, destruction_dates(key), set())
+        delete_rows(self.state, Table.KEY_USES, prefix=material_use_row(key.key_id))
         self.state.delete(Table.KEYS, key_row(key.key_id))
         self.state.delete(Table.KEY_USES, key_row(key.key_id))
         self.changed = self.arn(key)
@@ -245,8 +262,9 @@ class Transition:
         for date in sorted(new - old):
             store(self.state, Table.WAITING_PERIODS, period_row(key_id, date), WaitingPeriod.starting(self.clock, date))
 
-    def _count(self, key: KeyRecord, *, keys: int, growth: int) -> None:
-        count_key(self.state, self.region, key, keys=keys, growth=growth, enforce=not self.caller.is_region)
+    def _count(self, key: KeyRecord, *, keys: int, growth: int, is_exempt: bool = False) -> None:
+        enforce = not (is_exempt or self.caller.is_region)
+        count_key(self.state, self.region, key, keys=keys, growth=growth, enforce=enforce)
 
     def accept(self, backing: NewBackingKey, rotation: RotationType, spec: str = SYMMETRIC_DEFAULT) -> BackingKey:
         """Validates a backing key that the proposer generated, and returns its record.

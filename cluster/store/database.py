@@ -38,7 +38,9 @@ PAGE_BYTES = 4096  # SQLite's default since 3.12; checked when a store is opened
 WAL_PAGES_LARGE = 1_000  # 4 MiB. At this size a checkpoint is worth its two syncs. Also bounds the start-up scan.
 BUSY_MS = 5_000  # Our own connections hold locks only briefly. This is the wait for another program's lock.
 CACHE_KIB = 8_192
-REWRITE_LEAVES_BYTES = 512 << 20  # With less free space, a node counts as full (`node/consensus/disk_space.py`).
+REWRITE_LEAVES_BYTES = (
+    512 << 20
+)  # With less free space, a node counts as full (`node/kms/upkeep/consensus/disk_space.py`).
 
 _MARK_MODULUS = 1 << 31  # The header's `user_version` is a signed 32-bit integer.
 

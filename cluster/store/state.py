@@ -15,6 +15,7 @@ Threads: `apply`, `install_snapshot`, `move_to`, `rewrite` and checkpoints run i
 
 import threading
 from collections.abc import Callable, Generator, Sequence, Set
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -474,13 +475,9 @@ def read_unverified(disk: Disk, folder: Path, table: int, key: bytes) -> bytes |
     Use this only for the row that is needed to obtain the verification keys themselves. Raises `StoreDamaged`,
     `StoreFailed` or `StoreLocked`.
     """
-    database = Database.open(disk, folder / FILE_NAME, SCHEMA)
-    try:
-        with store_errors(database.path):
-            select = "SELECT record FROM rows WHERE tab = ? AND key = ?"
-            rows = database.writer.execute(select, (table, key)).fetchall()
-    finally:
-        database.close()
+    with closing(Database.open(disk, folder / FILE_NAME, SCHEMA)) as database, store_errors(database.path):
+        select = "SELECT record FROM rows WHERE tab = ? AND key = ?"
+        rows = database.writer.execute(select, (table, key)).fetchall()
     if not rows:
         return None
     record = rows[0][0]

@@ -11,9 +11,9 @@ Savepoints are rolled back in memory too. If a row was already flushed to SQLite
 from collections import defaultdict
 from collections.abc import Iterator, Sequence, Set
 from contextlib import contextmanager
-from itertools import chain
+from itertools import batched, chain
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 import apsw
 from msgspec import Struct
@@ -139,8 +139,7 @@ class StateTx:
                 else:
                     records.append((table, key, row.authentication.seal_row(table, key, row.value)))
             self._delete_rows(table, deleted)
-        for start in range(0, len(records), _STATEMENT_ROWS):
-            some = records[start : start + _STATEMENT_ROWS]
+        for some in batched(records, _STATEMENT_ROWS):
             marks = ", ".join(["(?, ?, ?)"] * len(some))
             self._execute(f"INSERT OR REPLACE INTO rows VALUES {marks}", tuple(chain.from_iterable(some)))  # noqa: S608
 
@@ -169,8 +168,7 @@ class StateTx:
         self._held_bytes += len(row.value or b"")
 
     def _delete_rows(self, table: int, keys: Sequence[bytes]) -> None:
-        for start in range(0, len(keys), _STATEMENT_ROWS):
-            some = keys[start : start + _STATEMENT_ROWS]
+        for some in batched(keys, _STATEMENT_ROWS):
             marks = ", ".join("?" * len(some))
             self._execute(f"DELETE FROM rows WHERE tab = ? AND key IN ({marks})", (table, *some))  # noqa: S608
 
@@ -189,6 +187,7 @@ class BulkTx(StateTx):
     """A transaction without an undo log or a list of touched rows, both of which grow with every write."""
 
     @contextmanager
+    @override
     def savepoint(self) -> Iterator[None]:
         """Raises `UndoNeeded` if the block changes the state and then raises an exception."""
         total = self.total
@@ -199,6 +198,7 @@ class BulkTx(StateTx):
                 raise UndoNeeded from error
             raise
 
+    @override
     def _replace(self, place: Place, new: _Row) -> None:
         super()._replace(place, new)
         self._touched.clear()

@@ -33,6 +33,10 @@ class ConditionKeyValues(Shape, frozen=True, kw_only=True):
     values: Annotated[tuple[Annotated[str, Length(0, 2_048)], ...], Length(1, 100)]
 
 
+CERTIFICATE_PREFIX = "certificate "
+"""Begins `RoleSession.started_by` if a certificate has started the session's chain."""
+
+
 class SimulateAccessRequest(Shape, frozen=True, kw_only=True):
     principal: ReferenceText | None = None
     """The ARN of a user, role, role session or account root, or just the ARN's resource part, such as `user/alice`.
@@ -51,6 +55,8 @@ class SimulateAccessRequest(Shape, frozen=True, kw_only=True):
     """An inline session policy, if `principal` is a role. The next two fields also describe the role's session."""
     session_policy_arns: Annotated[tuple[ReferenceText, ...], Length(0, 10)] | None = None
     session_tags: dict[str, str] | None = None
+    certificate: Annotated[str, Length(1, 32_768)] | None = None
+    """A certificate and its intermediates in PEM, instead of `principal`. The action is then `sts:AssumeRole`."""
 
 
 class Statement(Shape, frozen=True, kw_only=True):
@@ -71,9 +77,9 @@ class Statement(Shape, frozen=True, kw_only=True):
 class SimulateAccessResponse(Shape, frozen=True, kw_only=True):
     allowed: bool
     principal: str
-    """The principal's ARN or, for an identity token, its issuer's ARN."""
+    """The principal's ARN or, for an identity token or a certificate, that of its issuer or trust anchor."""
     subject: str | None = None
-    """The subject of the identity token, if one was given."""
+    """The subject of the identity token, or the certificate's name."""
     resource: str
     reason: str
     """A short explanation of the decision."""
@@ -101,6 +107,10 @@ class GetCallerPermissionsRequest(Shape, frozen=True, kw_only=True):
 class GetCallerPermissionsResponse(Shape, frozen=True, kw_only=True):
     denied_actions: tuple[str, ...] = ()
     """The actions that would be denied now, whatever the request's other fields. The rest may be allowed or denied."""
+    account_name: str | None = None
+    """The name of the caller's account, if it has one."""
+    is_operator: bool | None = None
+    """Whether the caller has an operator's access key. Absent before release 0.8.0."""
 
 
 CHECKED_ISSUERS_MAX: Final = 100
@@ -115,7 +125,7 @@ class CheckSessionClaimsRequest(Shape, frozen=True, kw_only=True):
 
 class CheckSessionClaimsResponse(Shape, frozen=True, kw_only=True):
     sessions_have_claims: bool
-    """Always true. Clients of release 0.6.0 read it."""
+    """Always true. Clients of release 0.7.0 require the field."""
     unregistered_issuers: tuple[str, ...] = ()
     """The request's issuers that aren't registered in the region."""
 
@@ -136,6 +146,8 @@ class AccessCondition(Shape, frozen=True, kw_only=True):
     statement: Statement | None = None
     """The statement that has the condition, if it comes from a policy."""
     grant_id: str | None = None
+    other_grants: int = 0
+    """The number of the principal's other grants for the action. Each allows it under its own constraint."""
 
 
 class AccessDecision(Shape, frozen=True, kw_only=True):
@@ -205,7 +217,7 @@ class RoleTrust(Shape, frozen=True, kw_only=True):
 
     principal: str
     type: str
-    """As in `PrincipalAccess`, or `provider` (an issuer's identity tokens) or `service principal`."""
+    """As in `PrincipalAccess`, `provider` (an issuer's tokens), `anchor` (its certificates) or `service principal`."""
     roles: tuple[str, ...]
     """The ARNs of the roles that share the decision."""
     decision: AccessDecision
@@ -224,7 +236,7 @@ class GetIdentityAccessRequest(Shape, frozen=True, kw_only=True):
 
 class GetIdentityAccessResponse(Shape, frozen=True, kw_only=True):
     principals: tuple[PrincipalAccess, ...]
-    """The account's principals that may perform an IAM action that can widen access, on any resource. `sts:AssumeRole`
+    """The account's principals that may perform an action that can widen access, on any resource. `sts:AssumeRole`
     means a role of another account. Paginated like `GetKeyAccessResponse.principals`."""
     next_marker: str | None = None
 
@@ -320,6 +332,7 @@ class KeySummary(Shape, frozen=True, kw_only=True):
     creation_date: UnixSeconds
     multi_region: bool
     custom_key_store_id: str | None = None
+    deletion_date: UnixSeconds | None = None
 
 
 class GrantSummary(Shape, frozen=True, kw_only=True):
@@ -410,11 +423,13 @@ class GetAuthorizationDetailsResponse(Shape, frozen=True, kw_only=True):
     tracking_start_date: UnixSeconds | None = None
     """The time since which the region records the last use of keys. Absent if it doesn't yet."""
     tracks_access_keys: bool = False
-    """Always true. Clients of release 0.6.0 read it."""
+    """Always true."""
     organisation_id: str = ""
     organisation_path: str = ""
     service: str = ""
     """The principal of the service that owns the account, if any."""
+    is_suspended: bool = False
+    """Whether the account is suspended or closed. Then only an auditor gets this response."""
     guardrail_for_own: tuple[ActionAccess, ...] = ()
     guardrail_for_others: tuple[ActionAccess, ...] = ()
     """The reviewed actions that the region's guardrail denies on the account's keys and roles, always or under
@@ -426,8 +441,7 @@ class ListRoleSessionsRequest(Shape, frozen=True, kw_only=True):
     role_name: RoleNameText | None = None
     """The role whose sessions to list. If absent, all of the account's, including those from GetSessionToken."""
     access_key_id: Annotated[str, Length(16, 128), Pattern(r"^[A-Za-z0-9_]+$")] | None = None
-    """Instead of `role_name`: lists only this session, also if the caller started it in another account. A node of
-    release 0.6.0 ignores it."""
+    """Instead of `role_name`: lists only this session, also if the caller started it in another account."""
     limit: Annotated[int, Range(1, 1000)] | None = None
     """A page has at most 100 sessions. It may have fewer than `limit`, or none, and still not be the last."""
     marker: Annotated[str, Length(1, 64), Pattern(r"^[A-Z2-7]+$")] | None = None

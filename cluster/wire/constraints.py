@@ -1,31 +1,29 @@
 """The constraints that AWS's API model puts on fields. They annotate the types, and `validate.py` checks them."""
 
 import sys
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 UNBOUNDED: Final = sys.maxsize
 """The maximum of a length that has no limit. Servers still bound the size of a whole request."""
 
 
-@dataclass(frozen=True, slots=True)
-class Length:
+class Length(Struct, frozen=True):
     """The minimum and maximum number of characters of a string, bytes of a blob or items of a list."""
 
     least: int
     most: int = UNBOUNDED
 
 
-@dataclass(frozen=True, slots=True)
-class Range:
+class Range(Struct, frozen=True):
     """The minimum and maximum value of an integer."""
 
     least: int
     most: int
 
 
-@dataclass(frozen=True, slots=True)
-class Pattern:
+class Pattern(Struct, frozen=True):
     """A regular expression that the whole string must match. The expressions are AWS's own, never a caller's."""
 
     expression: str

@@ -74,7 +74,7 @@ class CustodyChange(Shape, frozen=True, kw_only=True):
     description: str
     """Its beginning, if it is long."""
     caller: str
-    """An access key's id and its source address, or a node."""
+    """An access key's id or a person, with the source address; or a node."""
     approved_by: tuple[str, ...] = ()
 
 
@@ -123,6 +123,8 @@ class JoinTokenEntry(Shape, frozen=True, kw_only=True):
     expires: UnixSeconds
     issued_by: str | None = None
     """The id of an access key. Absent for a token from before region version 5."""
+    person: str | None = None
+    """The id of the person whose login led to it."""
     used_by: str | None = None
     """The node that has joined with it."""
 

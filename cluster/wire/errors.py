@@ -10,7 +10,7 @@ the native API appends it to the message, and the AWS API leaves it out. None of
 Source: the AWS KMS API Reference ("Errors" of each operation and "Common Errors").
 """
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 from keycluster.cluster.wire.denial import Denial
 
@@ -58,6 +58,7 @@ class KmsError(KeyclusterError):
         """Returns the message as it must be worded in a region of this version."""
         return self.message if self._until is None or version >= self._until[0] else self._until[1]
 
+    @override
     def __repr__(self) -> str:
         return f"{self.code}({self.message!r})"
 
@@ -227,6 +228,13 @@ class NoSuchEntityException(KmsError):
     """The account has no such user, role, policy or access key. This and the next few errors are IAM's and STS's."""
 
     code = "NoSuchEntityException"
+    status = 404
+
+
+class ResourceNotFoundException(KmsError):
+    """The account has no such trust anchor, profile or CRL."""
+
+    code = "ResourceNotFoundException"
     status = 404
 
 

@@ -6,7 +6,8 @@ There are two possible exchanges, a login or a join (security.md, 8 and 9):
     client: Hello      server: Challenge     client: Join → server: JoinAnswer | Refused
     client: Proof      server: Welcome | Refused
 
-A linked region begins with `LinkHello` instead, and then exchanges only signed messages (node/links/protocol.py).
+A linked region begins with `LinkHello` instead, and then exchanges only signed messages
+(node/kms/upkeep/links/protocol.py).
 
 After login a frame from the client holds an array of `Request`, and a frame from the server an array of `Reply`.
 Replies come in any order, and each side groups its messages into frames as it likes. A reply with id 0 concerns the
@@ -51,7 +52,7 @@ REQUESTS_PER_FRAME_MAX = 4_096
 """The decoder's limit on requests per frame: far above any in-flight limit, but few enough to reject quickly."""
 
 ANONYMOUS: Final = "anonymous"
-"""The access key id, with an empty secret, of a client that has none. It may send only AssumeRoleWithWebIdentity."""
+"""The access key id, with an empty secret, of a client that has none. It may only start a session with a token."""
 
 SESSION_LABEL = b"keycluster-native-1"
 PROOF_LABEL = b"keycluster/native/log-in/1"
@@ -125,7 +126,7 @@ class Refused(Struct, frozen=True, array_like=True, tag=5):
 
 
 class Join(Struct, frozen=True, array_like=True, tag=6):
-    """A new node's request to join the region. `payload` is defined in node/membership/join_messages.py."""
+    """A new node's request to join the region. `payload` is defined in node/kms/upkeep/membership/join_messages.py."""
 
     payload: bytes
 

@@ -5,7 +5,7 @@ objects, except private data objects. Everything else also needs the user's pass
 """
 
 from enum import StrEnum
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final, override
 
 from msgspec import Meta
 
@@ -122,6 +122,7 @@ class ObjectInfo(HsmMessage, frozen=True, gc=False):
     def is_certificate(self) -> bool:
         return self.key_type is None and self.content_type is ContentType.CERTIFICATE
 
+    @override
     def __repr__(self) -> str:
         return f"ObjectInfo({self.name.hex()}, {self.key_type or self.content_type}, {self.attributes.label!r})"
 
@@ -161,6 +162,7 @@ class LogInCryptoUser(HsmRequest, frozen=True, gc=False):
     user: UserName
     password: Password
 
+    @override
     def __repr__(self) -> str:
         return f"LogInCryptoUser({self.user!r})"
 
@@ -176,7 +178,7 @@ class ListObjects(HsmRequest, frozen=True, gc=False):
 
     after: Annotated[bytes, Meta(max_length=16)] = b""
     link_version: int = HSM_LINK_VERSION
-    """The caller's link version. Without it, a member of release 0.6.0 leaves out the newer kinds of object."""
+    """The caller's link version, which no member reads. It keeps its position, because release 0.7.0 sends it."""
 
 
 class Objects(HsmMessage, frozen=True, gc=False):
@@ -249,6 +251,7 @@ class StoreObject(HsmRequest, frozen=True, gc=False):
     content_type: ContentType
     content: Annotated[bytes, Meta(max_length=CERTIFICATE_BYTES_MAX)]
 
+    @override
     def __repr__(self) -> str:
         return f"StoreObject({self.content_type}, {len(self.content)} bytes)"
 
@@ -345,6 +348,7 @@ class SetCryptoUser(HsmRequest, frozen=True, gc=False):
     is_new: bool
     """Whether to create the user, which then must not exist. If false, the user must exist."""
 
+    @override
     def __repr__(self) -> str:
         return f"SetCryptoUser({self.user!r})"
 

@@ -1,6 +1,6 @@
 """The requests and records for HSM backups, and for M-of-N approval of commands (formats.md, "HSM link")."""
 
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final, override
 
 from msgspec import Meta
 
@@ -33,6 +33,7 @@ class RecoveryKeyFact(HsmMessage, frozen=True, gc=False):
     threshold: int
     shares: int
 
+    @override
     def __repr__(self) -> str:
         return f"RecoveryKeyFact({self.threshold} of {self.shares})"
 
@@ -75,6 +76,7 @@ class BackupPart(HsmMessage, frozen=True, gc=False):
     content: bytes
     """The next bytes of the backup file. Empty at the end of the file."""
 
+    @override
     def __repr__(self) -> str:
         return f"BackupPart({len(self.content)} bytes)"
 
@@ -159,6 +161,7 @@ class RequestChallenge(HsmRequest, frozen=True, gc=False):
     request: bytes
     """The request, encoded as msgpack. It may contain a password."""
 
+    @override
     def __repr__(self) -> str:
         return f"RequestChallenge({self.operation!r})"
 

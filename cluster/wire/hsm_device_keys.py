@@ -1,7 +1,7 @@
 """The requests about device keys (docs/internals/decisions/device-key.md). They need version 5 of the HSM link."""
 
 import hashlib
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final, override
 
 from msgspec import Meta
 
@@ -26,6 +26,7 @@ class DeviceKey(HsmMessage, frozen=True, gc=False):
             :DEVICE_KEY_ID_BYTES
         ]
 
+    @override
     def __str__(self) -> str:
         return f"{self.label!r} ({self.check[:4].hex()})"
 

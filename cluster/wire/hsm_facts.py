@@ -8,7 +8,7 @@ otherwise the one whose origin sorts later. Key records are immutable, so that n
 """
 
 from enum import IntEnum
-from typing import Annotated, Final
+from typing import Annotated, Final, override
 
 from msgspec import Meta, Struct
 
@@ -91,6 +91,7 @@ class Fact(HsmMessage, frozen=True, gc=False):
     signature: Annotated[bytes, Meta(max_length=80)] = b""
     """The signature by the record's origin: ECDSA with SHA-256, in DER."""
 
+    @override
     def __repr__(self) -> str:
         return f"Fact({self.kind.name}, {self.name.hex()}, version={self.version}, origin={self.origin!r})"
 
@@ -122,6 +123,7 @@ class PasswordHash(Struct, frozen=True, array_like=True):
     salt: bytes
     hash: bytes
 
+    @override
     def __repr__(self) -> str:
         return "PasswordHash()"
 
@@ -162,6 +164,7 @@ class ObjectFact(Struct, frozen=True, array_like=True, omit_defaults=True):
     def is_certificate(self) -> bool:
         return self.key_type is None and self.content_type is ContentType.CERTIFICATE
 
+    @override
     def __repr__(self) -> str:
         return f"ObjectFact(owner={self.owner!r}, key_type={self.key_type})"
 
@@ -249,6 +252,7 @@ class KeyFact(Struct, frozen=True, array_like=True):
     members: tuple[NodeId, ...]
     """The cluster's members when the key was created. Each gets an equal share of AES-GCM's encryption limit."""
 
+    @override
     def __repr__(self) -> str:
         return f"KeyFact(made_at={self.made_at}, members={self.members})"
 

@@ -13,4 +13,5 @@ class LinkFeature(NamedTuple):
     summary: str
 
 
+NAMED_MATERIALS: Final = LinkFeature(7, "A member names the material that it has used, so a region can disable one.")
 SECOND_CLOCK: Final = LinkFeature(7, "A member tells the others its time, without which no log file expires.")

@@ -4,7 +4,7 @@ Clients, HSM nodes and tokens share these definitions.
 """
 
 from enum import IntFlag, StrEnum
-from typing import Annotated, Final
+from typing import Annotated, Final, override
 
 from msgspec import Meta, Struct
 
@@ -138,6 +138,7 @@ class Operation(Struct, frozen=True, array_like=True, gc=False):
     nonce: Annotated[bytes, Meta(max_length=AES_BLOCK_BYTES)] = b""
     aad: Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] = b""
 
+    @override
     def __repr__(self) -> str:
         return f"Operation({self.mechanism}, {len(self.data)} bytes)"
 

@@ -4,7 +4,7 @@ See docs/internals/formats.md, "HSM link".
 """
 
 from enum import StrEnum
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final, override
 
 from msgspec import Meta, field
 
@@ -160,6 +160,7 @@ class SetPassword(HsmRequest, frozen=True, gc=False):
     user: UserName
     password: Password
 
+    @override
     def __repr__(self) -> str:
         return f"SetPassword({self.user!r})"
 
@@ -286,6 +287,7 @@ class LogPart(HsmMessage, frozen=True, gc=False):
     next_file: str
     next_offset: int
 
+    @override
     def __repr__(self) -> str:
         return f"LogPart({self.file}, {len(self.content)} bytes)"
 

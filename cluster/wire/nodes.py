@@ -53,4 +53,4 @@ class ListNodesResponse(Shape, frozen=True, kw_only=True):
     may_be_behind: tuple[str, ...] | None = None
     """The regions, linked for the caller's account, with which this one hasn't compared keys since an outage."""
     replica_regions: tuple[str, ...] | None = None
-    """The regions to which the caller's account can replicate keys now. Absent from a node of release 0.6.0."""
+    """The regions to which the caller's account can replicate keys now."""

@@ -1,7 +1,7 @@
 """The base class of this package's requests and responses, and the redaction of their secret fields."""
 
 import re
-from typing import Any, Final
+from typing import Any, Final, override
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
@@ -11,6 +11,7 @@ UnixSeconds = float  # Seconds since 1970-01-01 UTC, as AWS's JSON protocol send
 SECRET_TEXTS: Final = frozenset(
     {
         "bearer_token",
+        "certificate_proof",
         "key_store_password",
         "raw_secret_access_key",
         "secret_access_key",
@@ -18,7 +19,7 @@ SECRET_TEXTS: Final = frozenset(
         "web_identity_token",
     }
 )
-"""The names of string fields that are secret. They never appear in errors, logs or hashes."""
+"""The names of fields that are secret. They never appear in errors, logs or hashes."""
 GRANT_TOKENS: Final = frozenset({"grant_token", "grant_tokens"})
 """Fields that no error, log or audit record quotes. Unlike secrets they count in the hash of a request's parameters."""
 _GRANT_TOKEN: Final = re.compile(r"(?<![\w-])AT[\w-]{128}(?![\w-])", re.ASCII)
@@ -33,6 +34,7 @@ class Shape(Struct, frozen=True, omit_defaults=True, rename="pascal"):
 
     __rich_repr__ = None  # type: ignore[assignment]  # With msgspec's, rich and structlog would bypass `__repr__`.
 
+    @override
     def __repr__(self) -> str:
         members = ((name, getattr(self, name)) for name in self.__struct_fields__)
         shown = (f"{name}={_shown(name, value)}" for name, value in members if value is not None)

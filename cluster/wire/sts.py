@@ -2,7 +2,7 @@
 """Requests and responses of AWS STS, for the supported operations (API version 2011-06-15).
 
 They are built like those of KMS in operations.py. In the AWS API, requests are form-encoded and responses are XML
-(`node/api/query_protocol.py`). `cluster/schema/iam/` lists the fields that are rejected.
+(`node/kms/serving/api/query_protocol.py`). `cluster/schema/iam/` lists the fields that are rejected.
 """
 
 from typing import Annotated

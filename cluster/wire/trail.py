@@ -10,7 +10,7 @@ from keycluster.cluster.wire.constraints import Length, Pattern, Range
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 
 CONSOLE_USER_AGENT: Final = "keycluster-console"
-SEARCH_VERSION: Final = 3
+SEARCH_VERSION: Final = 4
 """This release's `LookupEventsResponse.search_version`."""
 TIME_MAX: Final = 253_370_764_800
 """The latest time in a request: the start of the year 9999."""
@@ -34,16 +34,16 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     key: FilterText | None = None
     """A key id or ARN, or an alias, which stands for every key that it points to or has pointed to."""
     billed_key_only: bool | None = None
-    """With `key`: leaves out the calls that count for another key, such as a ReEncrypt from this one. A node of release
-    0.6.0 ignores it."""
+    """With `key`: leaves out the calls that no bill counts for it, such as a ReEncrypt from it to another key."""
     principal: FilterText | None = None
-    """An account, an access key id, `root`, `user/NAME`, `role/NAME`, `assumed-role/ROLE/SESSION`, an ARN, or
-    `web-identity/SUBJECT`. A caller includes the sessions that descend from it, and a user its other names."""
+    """An account, an access key id, `root`, `user/NAME`, `role/NAME`, `assumed-role/ROLE/SESSION`, an ARN,
+    `web-identity/SUBJECT`, `certificate/NAME` or `trust-anchor/ID`. A caller includes the sessions that descend from
+    it, and a user its other names."""
     own_calls_only: bool | None = None
     """Leaves out those sessions and names."""
     total_of: FilterText | None = None
     """The principal of one total by role, such as a user's ARN or one that ends in `assumed-role/ROLE/*`. Only the
-    calls in that total match. A node of release 0.6.0 ignores it."""
+    calls in that total match."""
     started_by: FilterText | None = None
     """With `total_of`: the first of that total's `session_origin`, if it has any."""
     resource: FilterText | None = None
@@ -79,6 +79,9 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     in_all_accounts: bool | None = None
     """Says that the caller repeats this search in every account. The response then leaves out the copies of calls that
     the search finds in their own account's trail, and has `doubts`."""
+    key_material_id: FilterText | None = None
+    """One material of a key, as a call's source or destination. Give `key` too: that is faster, and shows whether this
+    trail has all calls. A node whose `search_version` is below 4 ignores this filter."""
 
 
 class EventResource(Shape, frozen=True, kw_only=True):
@@ -115,7 +118,7 @@ class TrailEvent(Shape, frozen=True, kw_only=True):
     """The alias that the call named, or else one that `key` has now."""
     session_origin: tuple[str, ...] = ()
     """The callers that the caller's session descends from, oldest first: ARNs of the account's users and roles, other
-    accounts' ids, and `web-identity/SUBJECT`."""
+    accounts' ids, `web-identity/SUBJECT` and `certificate/NAME`."""
 
 
 class CallerEvents(Shape, frozen=True, kw_only=True):
@@ -146,7 +149,7 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     events: tuple[TrailEvent, ...]
     """Newest first."""
     counts: tuple[EventCount, ...] = ()
-    """Newest first, without empty intervals. Add up the counts of all pages. A redelivered record counts again."""
+    """Newest first, without empty intervals. Add up the counts of all pages."""
     callers: tuple[CallerEvents, ...] = ()
     """In no order. A caller and operation may appear repeatedly, in one page or several: add them up."""
     next_token: str | None = None
@@ -166,7 +169,7 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     trail_start: UnixSeconds | None = None
     """On the last page: the start of the trail's first day, if the search reaches back further."""
     search_version: int = 1
-    """Always `SEARCH_VERSION`. Clients of release 0.6.0 read it."""
+    """The node's `SEARCH_VERSION`. Before 4, it doesn't follow roles, accounts and tokens across accounts."""
     complete_until: UnixSeconds | None = None
     """All nodes had delivered their records from before this time when the search began, apart from `omissions`.
     Absent if that is unknown, as with `own_files_only`."""
@@ -176,6 +179,9 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     """The accounts whose trails were searched. That of `000000000000` has the region's custody changes."""
     doubts: tuple[str, ...] = ()
     """With `in_all_accounts`: omissions that apply only if every account reports them, such as an unknown caller."""
+    alias_keys: tuple[str, ...] = ()
+    """With `in_all_accounts`: the ARNs of this account's keys for which an alias in `key` stands. A ReEncrypt between
+    two accounts' such keys is in both results."""
 
 
 class ReportStatus(Shape, frozen=True, kw_only=True):
@@ -208,7 +214,10 @@ class GetUsageRequest(Shape, frozen=True, kw_only=True):
     is_cached: bool | None = None
     """Returns the node's last report, and starts no new count."""
     by_owner: bool | None = None
-    """Counts a successful call with a key for the key's account, instead of the caller's. Check `is_by_owner`."""
+    """Counts a successful call with a key for the key's account, instead of the caller's."""
+    only_complete: bool | None = None
+    """Counts only the calls before the time up to which all nodes have delivered their records. A search that ends
+    there finds the same calls, however much later it runs."""
 
 
 class OperationUsage(Shape, frozen=True, kw_only=True):
@@ -276,7 +285,9 @@ class GetUsageResponse(Shape, frozen=True, kw_only=True):
     omissions: tuple[str, ...] = ()
     """The calls that the month lacks, or may lack. Unless this is empty, the numbers and the bill may be too low."""
     is_by_owner: bool = False
-    """Whether `by_owner` applied. A node of release 0.6.0 ignores it."""
+    """Whether `by_owner` applied."""
+    counted_until: UnixSeconds | None = None
+    """With `only_complete`: calls from this time on aren't counted. Absent if the node doesn't know such a time."""
 
 
 class VerifyTrailRequest(Shape, frozen=True, kw_only=True):

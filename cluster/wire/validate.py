@@ -184,14 +184,18 @@ def _tell(violations: list[str]) -> str:
     return f"{count} validation error{'' if count == 1 else 's'} detected: {told}"
 
 
-def _violations(members: tuple[FieldSpec, ...], structure: Any, *, prefix: str) -> Iterator[str]:
+def _violations(
+    members: tuple[FieldSpec, ...], structure: Any, *, prefix: str, are_secret: bool = False
+) -> Iterator[str]:
     for member in members:
         value = getattr(structure, member.attribute)
         where = prefix + member.told
         if value is not None:
-            is_secret = member.attribute in SECRET_TEXTS or member.attribute in GRANT_TOKENS
-            shown = value if not is_secret else _Secrets(value) if isinstance(value, tuple) else _Secret(value)
-            yield from _value_violations(member.rule, shown, where)
+            is_secret = are_secret or member.attribute in SECRET_TEXTS or member.attribute in GRANT_TOKENS
+            if is_secret and member.rule.structure is not None:
+                yield from _violations(member.rule.structure, value, prefix=f"{where}.", are_secret=True)
+            else:
+                yield from _value_violations(member.rule, _hidden(value) if is_secret else value, where)
         elif member.required:
             yield f"Value null at '{where}' failed to satisfy constraint: Member must not be null"
 
@@ -256,6 +260,10 @@ class _Secrets(tuple[str, ...]):
     """A list that error messages never quote."""
 
     __slots__ = ()
+
+
+def _hidden(value: Any) -> Any:
+    return _Secrets(value) if isinstance(value, tuple) else _Secret(value) if isinstance(value, str) else value
 
 
 def _shown(value: Any) -> str:

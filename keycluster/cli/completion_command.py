@@ -3,6 +3,8 @@
 import argparse
 from collections.abc import Iterator
 
+lazy import shtab
+
 from keycluster.cli.common.arguments import PATH_TYPES
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
@@ -21,8 +23,6 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def _completion(options: argparse.Namespace, output: Output) -> None:
-    import shtab
-
     whole = options.root_parser
     for action in _actions(whole):
         if action.type in PATH_TYPES:

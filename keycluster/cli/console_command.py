@@ -4,8 +4,14 @@ import argparse
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import secrets
+lazy import socket
+lazy import ssl
 
+lazy import trio
+
+from keycluster.cli.common.arguments import OPERATOR_SCOPES
 from keycluster.cli.common.connection import (
     ENDPOINTS_FILE,
     add_region_options,
@@ -15,14 +21,16 @@ from keycluster.cli.common.connection import (
 )
 from keycluster.cli.common.console_extra import INSTALL_HINT, LINK_CODE_VARIABLE, has_console_extra
 from keycluster.cli.common.nouns import SUMMARIES
-from keycluster.cli.common.output import CommandFailed, Output, reason
+from keycluster.cli.common.output import CommandFailed, Output, failing_on, reason
 from keycluster.cli.common.secret_places import keep_stdout_private
-
-if TYPE_CHECKING:
-    import socket
-
-    from keycluster.console.server import Console, TlsFiles
-    from keycluster.console.settings import OidcSettings, RegionAddress
+lazy from keycluster.client.sign_on.web import is_loopback, is_protected
+lazy from keycluster.client.system import disable_core_dumps
+lazy from keycluster.console.server import Console, TlsFiles
+lazy from keycluster.console.settings import OidcSettings, RegionAddress, Settings, read_regions
+lazy from keycluster.host.dialling.proxy import ProxyMalformed, configured_proxy
+lazy from keycluster.host.dialling.trust import trusting
+lazy from keycluster.node.common.daemon.server_process import set_up_logging, stop_on_signal
+lazy from keycluster.node.common.system.hardening import die_with_parent
 
 DEFAULT_LISTEN: Final = "127.0.0.1:8400"
 SECRET_VARIABLE: Final = "KEYCLUSTER_OIDC_CLIENT_SECRET"  # noqa: S105
@@ -73,6 +81,14 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "--oidc-role", action="append", default=[], metavar="ARN", help="a role that users can log in as (repeatable)"
     )
     oidc.add_argument(
+        "--oidc-operator-scope",
+        action="append",
+        default=[],
+        choices=OPERATOR_SCOPES,
+        metavar="SCOPE",
+        help=f"a scope that operators can log in with: {', '.join(OPERATOR_SCOPES)} (repeatable)",
+    )
+    oidc.add_argument(
         "--oidc-scopes",
         default="openid email profile",
         metavar="SCOPES",
@@ -94,19 +110,8 @@ def _minutes(text: str) -> int:
 def _run(options: argparse.Namespace, output: Output) -> None:
     if not has_console_extra():
         raise CommandFailed(f"the console needs more packages: {INSTALL_HINT}")
-    import secrets
-
-    import trio
-
-    from keycluster.client.system import disable_core_dumps
-    from keycluster.console.server import Console
-    from keycluster.console.settings import Settings
-    from keycluster.node.daemon.server_process import set_up_logging
-
     disable_core_dumps()
     if options.parent is not None:
-        from keycluster.node.system.hardening import die_with_parent
-
         die_with_parent(options.parent)
     if options.login_link and options.parent is None:
         keep_stdout_private()
@@ -131,10 +136,6 @@ def _run(options: argparse.Namespace, output: Output) -> None:
 
 
 async def _serve_until_signal(console: Console, listener: socket.socket, tls: TlsFiles | None) -> None:
-    import trio
-
-    from keycluster.node.daemon.server_process import stop_on_signal
-
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
         await nursery.start(stop_on_signal, stop)
@@ -144,8 +145,6 @@ async def _serve_until_signal(console: Console, listener: socket.socket, tls: Tl
 
 
 def _regions(path: Path, only: str | None) -> tuple[RegionAddress, ...]:
-    from keycluster.console.settings import read_regions
-
     try:
         regions = read_regions(path / ENDPOINTS_FILE if path.is_dir() else path)
     except OSError as error:
@@ -160,10 +159,6 @@ def _regions(path: Path, only: str | None) -> tuple[RegionAddress, ...]:
 
 
 def _check_ca(path: Path) -> None:
-    import ssl
-
-    from keycluster.host.dialling.trust import trusting
-
     try:
         trusting(file=path)
     except OSError as error:
@@ -172,10 +167,6 @@ def _check_ca(path: Path) -> None:
 
 
 def _tls(options: argparse.Namespace) -> TlsFiles | None:
-    import ssl
-
-    from keycluster.console.server import TlsFiles
-
     certificate, key = options.tls_certificate, options.tls_key
     if certificate is None and key is None:
         return None
@@ -190,14 +181,12 @@ def _tls(options: argparse.Namespace) -> TlsFiles | None:
 
 
 def _oidc(options: argparse.Namespace) -> OidcSettings | None:
-    from keycluster.console.settings import OidcSettings
-    from keycluster.host.dialling.proxy import ProxyMalformed, configured_proxy
-
-    given = (options.oidc_issuer, options.oidc_client_id, options.oidc_role)
+    given = (options.oidc_issuer, options.oidc_client_id, options.oidc_role or options.oidc_operator_scope)
     if not any(given):
         return None
     if not all(given):
-        raise CommandFailed("--oidc-issuer, --oidc-client-id and --oidc-role must be given together", status=2)
+        options_text = "--oidc-issuer, --oidc-client-id and either --oidc-role or --oidc-operator-scope"
+        raise CommandFailed(f"{options_text} must be given together", status=2)
     if not options.oidc_issuer.startswith("https://"):
         raise CommandFailed("--oidc-issuer must begin with https://", status=2)
     for role in options.oidc_role:
@@ -205,10 +194,8 @@ def _oidc(options: argparse.Namespace) -> OidcSettings | None:
             raise CommandFailed(f"--oidc-role {role}: expected arn:aws:iam::ACCOUNT:role/NAME", status=2)
     if options.oidc_ca is not None:
         _check_ca(options.oidc_ca)
-    try:
+    with failing_on(ProxyMalformed):
         proxy = configured_proxy(os.environ)
-    except ProxyMalformed as error:
-        raise CommandFailed(str(error)) from None
     return OidcSettings(
         issuer=options.oidc_issuer,
         client_id=options.oidc_client_id,
@@ -217,14 +204,11 @@ def _oidc(options: argparse.Namespace) -> OidcSettings | None:
         scopes=tuple(dict.fromkeys(["openid", *options.oidc_scopes.split()])),
         ca_file=options.oidc_ca,
         proxy=proxy,
+        operator_scopes=tuple(dict.fromkeys(options.oidc_operator_scope)),
     )
 
 
 def _listener(options: argparse.Namespace, *, has_tls: bool) -> socket.socket:
-    import socket
-
-    from keycluster.console.settings import is_loopback
-
     if options.listen_fd is not None:
         return socket.socket(fileno=options.listen_fd)
     if not (parts := re.fullmatch(r"\[?([A-Za-z0-9.:-]+?)\]?:([0-9]{1,5})", options.listen)) or int(parts[2]) > 65_535:
@@ -246,8 +230,6 @@ def _listener(options: argparse.Namespace, *, has_tls: bool) -> socket.socket:
 
 def _addresses(options: argparse.Namespace, listener: socket.socket, *, has_tls: bool) -> tuple[str, tuple[str, ...]]:
     """Returns the console's URL as browsers write it, and the other values of the Host header that it accepts."""
-    from keycluster.console.settings import is_loopback, is_protected
-
     address, port = listener.getsockname()[:2]
     given = options.url or f"{'https' if has_tls else 'http'}://{options.listen.rpartition(':')[0]}:{port}"
     parts = re.fullmatch(r"(https?)://([a-z0-9.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?/?", given.lower())

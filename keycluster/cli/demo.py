@@ -25,15 +25,16 @@ from rich.console import Console
 from rich.panel import Panel
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TransferSpeedColumn
 from rich.table import Table
+lazy import boto3
 
 from keycluster import KeyClient, errors
 from keycluster.cli.common.trail_files import ReadProgress
 from keycluster.cli.dev.directory import OBJECTS
 from keycluster.cluster.command_failure import INTERRUPTED
-from keycluster.node.audit_tools.reading.files import list_files
-from keycluster.node.audit_tools.reading.query import Query, search
-from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.reading.time_order import MatchedRecord
+from keycluster.trail.reading.files import list_files
+from keycluster.trail.reading.query import Query, search
+from keycluster.trail.reading.sources import DirectorySource
+from keycluster.trail.reading.time_order import MatchedRecord
 
 REGION = "us-east-1"
 FILE_BYTES = 64 * 1024 * 1024
@@ -133,8 +134,6 @@ async def _use_at_each_node(client: KeyClient, endpoints: dict[str, Any]) -> Non
 
 
 def _use_boto3(endpoints: dict[str, Any]) -> None:
-    import boto3  # A development dependency, slow to import.
-
     began = time.monotonic()
     first, second = (
         boto3.client(

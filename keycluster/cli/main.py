@@ -13,6 +13,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 
+from keycluster.cli.common.collector import collector_paused
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.common.secret_places import accepted_risks
 from keycluster.cli.linux_only import check_system
@@ -20,6 +21,8 @@ from keycluster.cli.parser import Parser
 from keycluster.cli.tree import build_parser
 from keycluster.client import system
 from keycluster.cluster.command_failure import INTERRUPTED
+lazy from keycluster.cli.common.environment_file import read_environment_file, use_bucket_variables
+lazy from keycluster.node.common.daemon.users import as_editor, without_root  # Only Linux has its modules.
 
 
 def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = False) -> int:
@@ -38,12 +41,12 @@ def main(arguments: Sequence[str] | None = None, *, catch_interrupts: bool = Fal
                 stream.reconfigure(errors="backslashreplace")
         words = sys.argv[1:] if arguments is None else list(arguments)
         Parser.asks_for_json = "--json" in words
-        options = build_parser(words).parse_args(words)
+        with collector_paused() if arguments is None else nullcontext():  # A caller with arguments may call again.
+            parser = build_parser(words)
+        options = parser.parse_args(words)
         failed, output = int(options.failed), Output(json=options.json)
         check_system(options)
         if bucket_file := vars(options).get("bucket_file"):
-            from keycluster.cli.common.environment_file import use_bucket_variables
-
             use_bucket_variables(bucket_file)
         with accepted_risks(options), _without_root(options):
             status: int | None = options.run(options, output)
@@ -73,11 +76,7 @@ def _without_root(options: argparse.Namespace) -> AbstractContextManager[None]:
     given = vars(options)
     if system.PLATFORM != "linux" or not given.get("config") or given.get("drops_root_itself"):
         return nullcontext()
-    from keycluster.node.daemon.users import as_editor, without_root  # Other systems lack its modules.
-
     if given.get("stores_env_file") and options.node and (file := given.get("env_file") or given.get("bucket_file")):
-        from keycluster.cli.common.environment_file import read_environment_file
-
         with as_editor(file):  # A file with credentials is usually root's alone, so it can't be read later.
             options.env_file_variables = read_environment_file(file)
     return without_root(options.config)

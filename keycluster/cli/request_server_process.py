@@ -1,4 +1,4 @@
-"""The name by which a node starts a request server process (`node/daemon/request_server.py`).
+"""The name by which a node starts a request server process (`node/kms/processes/daemon.py`).
 
     python -m keycluster.cli.request_server_process RELEASE LOG_LEVEL LOG_FORMAT INHERITANCE
 
@@ -8,7 +8,7 @@ release as its first argument.
 
 import sys
 
-from keycluster.node.daemon.request_server import main
+from keycluster.node.kms.processes.daemon import main
 
 if __name__ == "__main__":
     sys.exit(main(*sys.argv[1:]))

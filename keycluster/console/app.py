@@ -29,6 +29,7 @@ from keycluster.console.review_jobs import ReviewJobs
 from keycluster.console.security import SecurityMiddleware, tokens_match
 from keycluster.console.sessions import Session, Sessions
 from keycluster.console.settings import Settings
+from keycluster.console.shown_account import ShownAccount, shown_account
 from keycluster.console.templating import static_files
 from keycluster.console.unread_body import BODY_S_MAX, DiscardUnreadBody
 
@@ -130,6 +131,10 @@ class Dispatcher:
             with trio.move_on_after(REQUEST_S_MAX):
                 if not route.scopes and not audited:  # The page is about the caller's own account.
                     await session.learn_account()
+                if _shows_account(page):
+                    page.account = ShownAccount(page.caller.account)
+                    if not (route.is_change and request.method == "POST"):  # That ends in a redirect.
+                        page.account = await shown_account(session, page.caller.account)
                 if not route.is_for(page.caller):
                     who = "An auditor" if audited else f"An access key with the scope {session.caller.scope}"
                     return _error_page(page, failure_of(AccessDeniedException(f"{who} can't use this page.")))
@@ -156,6 +161,11 @@ class Dispatcher:
         if session is None and region is not None and is_activity:
             return await self._login.join(request, self._regions[region])
         return session
+
+
+def _shows_account(page: Page) -> bool:
+    is_regional = any(each.is_for_operators and page.location.startswith(each.path) for each in page.navigation)
+    return bool(page.caller.account) and not is_regional and not page.is_fragment
 
 
 async def _run(handler: Handler, page: Page) -> Response:

@@ -9,6 +9,8 @@
 The decorated function is a plan: it validates `page.form`, reads, and describes the change. It runs for the review, and
 again for the confirmation. The flow calls `apply` only if both runs agree.
 
+- The review makes a dry run of `apply`, and shows the region's refusal or what would change. So a plan predicts
+  neither, and `apply` must have no effect besides its calls.
 - A POST stores its form as a draft, and always ends in a redirect, so reloading or going back sends nothing.
 - A draft is applied at most once.
 - The field `seen` is a fingerprint of the state that the user saw, in a form or in the review. If the state differs,
@@ -26,8 +28,6 @@ from typing import Any, Final
 from starlette.responses import Response
 
 from keycluster.client import system
-from keycluster.cluster.wire.shape import Shape
-from keycluster.cluster.wire.validate import Validator
 from keycluster.console.drafts import Done, Draft
 from keycluster.console.failures import Failure, attempt
 from keycluster.console.formatting import fingerprint
@@ -35,7 +35,9 @@ from keycluster.console.forms import Fields
 from keycluster.console.page import Handler, Page, PageRoute, Section
 from keycluster.console.sessions import Notice
 from keycluster.reports.impacts import Impact
+from keycluster.reports.impacts.previews import preview
 
+REVIEW: Final = "change/review.html"
 EXPIRED: Final = Failure(410, "The form has expired", "If you had already confirmed it, check whether it took effect.")
 INTERRUPTED: Final = Failure(504, "The request didn't finish", "Check whether it took effect before you repeat it.")
 REPEATED: Final = Notice("This form was already submitted, so nothing was changed again.", tone="info")
@@ -57,11 +59,9 @@ class Change:
     facts: Sequence[tuple[str, str]] = ()
     document: str = ""
     """The policy that takes effect."""
-    template: str = "change/review.html"
+    template: str = REVIEW
     values: Callable[[], Awaitable[Mapping[str, Any]]] | None = None
     """Loads further values for `template`."""
-    check: Callable[[], Awaitable[object]] | None = None
-    """Asks the region whether `apply` must fail, and raises its error. Only the review calls it."""
 
     @property
     def seen(self) -> str:
@@ -81,11 +81,6 @@ class Change:
 
 
 Plan = Callable[[Page], Awaitable[Change]]
-
-
-def check_fields(request: Shape) -> None:
-    """Raises the region's error if a field has the wrong length or form, so that no review promises the request."""
-    Validator(type(request)).check(request)
 
 
 def change(
@@ -110,7 +105,7 @@ def change(
 async def _show(plan: Plan, form: Handler | None, page: Page) -> Response:
     page.form = page.query
     if "draft" not in page.query:
-        return await (_review(plan, page) if form is None else form(page))
+        return await form(page) if form is not None else await _review(plan, page) or page.render("error.html")
     if (draft := page.session.drafts.find(page.query.text("draft"), page.location)) is None:
         return page.render("error.html", failure=EXPIRED)
     async with draft.lock:
@@ -126,12 +121,18 @@ async def _show(plan: Plan, form: Handler | None, page: Page) -> Response:
     return page.render("error.html") if form is None else await form(page)
 
 
-async def _review(plan: Plan, page: Page) -> Response:
+async def _review(plan: Plan, page: Page) -> Response | None:
+    """Returns None, and sets `page.failure`, if the region would refuse. A plan's own template shows that itself."""
     planned = await plan(page)
-    if planned.check is not None:
-        await planned.check()
+    tried = await attempt(preview(page.client, planned.apply))
+    if tried.value is not None:
+        planned = replace(planned, impact=tried.value.corrected(planned.impact))
+    elif planned.template == REVIEW:
+        page.failure = page.failure or tried.failure
+        return None
     values = {} if planned.values is None else await planned.values()
-    return page.render(planned.template, change=planned, is_stale=planned.conflicts_with(page.form), **values)
+    is_stale = planned.conflicts_with(page.form)
+    return page.render(planned.template, change=planned, is_stale=is_stale, tried=tried, **values)
 
 
 async def _submit(plan: Plan, page: Page) -> Response:

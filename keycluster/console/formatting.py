@@ -2,7 +2,9 @@
 
 import hashlib
 import json
+import re
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import quote, urlencode
@@ -15,6 +17,9 @@ UNITS: Final = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
 MISSING: Final = "\N{EN DASH}"
 DOT_SEGMENTS: Final = {".": "~.", "..": "~.."}
 """These are valid IAM names, but browsers remove them from a path, even if they are percent-encoded."""
+EDITABLE_BYTES_MAX: Final = 28 << 10
+"""White space counts against a key policy's limit of 32 KiB. The rest is for the user's additions."""
+_CODE: Final = re.compile(r"`([\w-][\w ./:=-]*)`")
 
 
 def url(path: str, /, *segments: object, **query: object) -> str:
@@ -80,3 +85,22 @@ def pretty_json(value: object) -> str:
         return msgspec.json.format(value, indent=2)
     except msgspec.DecodeError, RecursionError:
         return value
+
+
+def editable_policy(stored: str) -> str:
+    """Lays out a key policy of one line, as far as its size allows. One of several lines keeps its author's layout."""
+    if "\n" in stored:
+        return stored
+    if len((indented := pretty_json(stored)).encode()) <= EDITABLE_BYTES_MAX:
+        return indented
+    text = stored
+    with suppress(msgspec.DecodeError, KeyError, RecursionError):
+        statements = msgspec.json.decode(stored, type=dict[str, msgspec.Raw])["Statement"]
+        lines = b",\n".join(map(bytes, msgspec.json.decode(statements, type=list[msgspec.Raw])))
+        text = stored.encode().replace(bytes(statements), b"[\n" + lines + b"\n]", 1).decode()
+    return text if len(text.encode()) <= EDITABLE_BYTES_MAX else stored
+
+
+def code_spans(message: str) -> list[str]:
+    """Splits a message that was written for a terminal at its backticks. Every second part is a command or a name."""
+    return _CODE.split(str(message))

@@ -22,9 +22,6 @@ class Fields:
     def __init__(self, pairs: Iterable[tuple[str, str]] = ()) -> None:
         self.pairs = tuple(pairs)
 
-    def __repr__(self) -> str:
-        return f"Fields({len(self.pairs)} fields)"  # Values may be secrets or plaintext.
-
     def __contains__(self, name: str) -> bool:
         return any(key == name for key, _ in self.pairs)
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from itertools import product
 from typing import Final
 
+from keycluster.client.dry_run import CURRENT as CURRENT_DRY_RUN
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.wire.access import SimulateAccessResponse
 from keycluster.cluster.wire.arn import resource_of
@@ -49,6 +50,8 @@ class GivenAccess:
 
     async def checked(self, done: Done) -> Done:
         """Adds to the result of the change whether the principals now have the access."""
+        if CURRENT_DRY_RUN.get() is not None:  # The review has `obstacles`, and doesn't show this.
+            return done
         denials, failure = await self._denials()
         of_key, key_failure = await self._key_problems()
         problems = [*_explained(denials, "is still denied"), *of_key]

@@ -125,7 +125,9 @@ async def policy_of_form(page: Page) -> FormPolicy:
         document = page.form.required("document", "The policy")
         try:
             json.loads(document)
-        except (ValueError, RecursionError) as error:
+        except RecursionError:
+            raise BadInput("The policy is nested too deeply.") from None
+        except ValueError as error:
             raise BadInput(f"The policy is not valid JSON: {error}") from None
         return FormPolicy(document, {"document": "policy.json"})
     actions = list(dict.fromkeys(page.form.all("action")))

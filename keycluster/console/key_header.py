@@ -4,9 +4,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keycluster.client import errors
-from keycluster.cluster.schema.keys.records import KeyState
-from keycluster.cluster.schema.keys.states import check_key_state
-from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.operations import KeyMetadata, RotationsListEntry
 from keycluster.console.failures import Failure, attempt_all
 from keycluster.console.page import Page
@@ -19,7 +16,7 @@ KEY_ACTIONS: Final = (
     *("kms:UpdateKeyDescription", "kms:TagResource", "kms:UntagResource", "kms:PutKeyPolicy", "kms:GetPublicKey"),
     *("kms:CreateAlias", "kms:UpdateAlias", "kms:DeleteAlias", "kms:CreateGrant", "kms:RevokeGrant"),
     *("kms:EnableKeyRotation", "kms:DisableKeyRotation", "kms:RotateKeyOnDemand"),
-    *("kms:GetParametersForImport", "kms:ImportKeyMaterial"),
+    *("kms:GetParametersForImport", "kms:ImportKeyMaterial", "kms:DeleteImportedKeyMaterial"),
 )
 
 
@@ -58,16 +55,9 @@ async def load_key_header(page: Page) -> KeyHeader:
     )
 
 
-async def key_facts(page: Page, operation: str, *, key: str = "") -> list[tuple[str, str]]:
-    """Returns the aliases by which the user recognises a key in a review. By default it is the key in the page's path.
-
-    Raises the region's error if the key's state doesn't allow the operation, so that no review promises it.
-    """
+async def key_facts(page: Page, *, key: str = "") -> list[tuple[str, str]]:
+    """Returns the aliases by which the user recognises a key in a review. By default it is that in the page's path."""
     key = key or page.path["key_id"]
-    if described := await if_allowed(page.client.describe_key(key_id=key)):
-        metadata = described.key_metadata
-        if metadata.key_state in set(KeyState):
-            check_key_state(OPERATIONS[operation], KeyState(metadata.key_state), metadata.arn or key)
     listed = await if_allowed(page.client.list_aliases(key_id=key, limit=ALIASES_MAX))
     return [("Aliases", ", ".join(each.alias_name for each in listed.aliases))] if listed and listed.aliases else []
 

@@ -21,11 +21,11 @@ from keycluster.console.failures import Failure, failure_of
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput, Fields, parse_fields, read_form
 from keycluster.console.login_limit import LoginLimit
-from keycluster.console.oidc import CALLBACK_PATH, LOGIN_S_MAX, OidcClient, OidcFailed
+from keycluster.console.oidc import CALLBACK_PATH, LOGIN_S_MAX, BrowserLogin, OidcFailed
 from keycluster.console.page import Page
 from keycluster.console.regions import path_in
 from keycluster.console.security import set_cookie, tokens_match
-from keycluster.console.sessions import Session, Sessions, TooManySessions, digest
+from keycluster.console.sessions import Caller, Session, Sessions, TooManySessions, digest
 from keycluster.console.settings import RegionAddress, Settings
 from keycluster.console.templating import templates
 from keycluster.console.unread_body import BODY_S_MAX
@@ -62,7 +62,7 @@ class Login:
         self._limits = defaultdict[str, LoginLimit](LoginLimit)
         self._log_limits = defaultdict[Attempt, LoginLimit](LoginLimit)
         self._links: dict[bytes, Credentials] = {}
-        self._oidc = None if settings.oidc is None else OidcClient(settings.oidc, settings.url)
+        self._oidc = None if settings.oidc is None else BrowserLogin(settings.oidc, settings.url)
 
     def routes(self) -> list[Route]:
         routes = [
@@ -167,27 +167,33 @@ class Login:
         region = self._region(query)
         return await self._start_session(request, _continue_to(path_in(region.name, "/")), region, credentials)
 
-    async def _to_provider(self, oidc: OidcClient, request: Request, query: Fields) -> Response:
+    async def _to_provider(self, oidc: BrowserLogin, request: Request, query: Fields) -> Response:
         if request.headers.get("sec-fetch-site") in ("cross-site", "same-site"):
             return self._form(request, query)  # Another site could repeat a failing login until the limit is reached.
-        roles = self._settings.oidc.roles if self._settings.oidc else ()
-        role, region = query.choice("role", roles, roles[0]), self._region(query).name
-        next_path = local_path(query.text("next"))
+        assert self._settings.oidc is not None
+        roles, scopes = self._settings.oidc.roles, self._settings.oidc.operator_scopes
+        if roles and "scope" not in query:
+            choice = query.choice("role", roles, roles[0])
+        else:
+            choice = query.choice("scope", scopes, next(iter(scopes), ""))
+        region, next_path = self._region(query).name, local_path(query.text("next"))
         with self._limited(request, "discovery"):
-            location, cookie = await oidc.begin(role=role, region=region, next_path=next_path)
+            location, cookie = await oidc.begin(choice=choice, region=region, next_path=next_path)
         response = RedirectResponse(location, 303)
         set_cookie(response, self._settings, "oidc", cookie, LOGIN_S_MAX, cross_site=True)
         return response
 
-    async def _from_provider(self, oidc: OidcClient, request: Request, query: Fields) -> Response:
+    async def _from_provider(self, oidc: BrowserLogin, request: Request, query: Fields) -> Response:
         cookie = self._cookie(request, "oidc")
         pending = oidc.check_callback(query, cookie)
         region = self._region(Fields([("region", pending.region)]))
         response = _continue_to(path_in(region.name, pending.next))
         set_cookie(response, self._settings, "oidc", "", 0, cross_site=True)
         with self._limited(request, "identity token"):
-            assumed = await oidc.finish(query.text("code"), cookie, pending.role, region)
-            return await self._start_session(request, response, region, assumed.credentials, until=assumed.expires)
+            started = await oidc.finish(query.text("code"), cookie, pending.choice, region)
+            return await self._start_session(
+                request, response, region, started.credentials, until=started.expires, caller=started.caller
+            )
 
     async def _start_session(
         self,
@@ -197,8 +203,10 @@ class Login:
         credentials: Credentials,
         *,
         until: float = math.inf,
+        caller: Caller | None = None,
     ) -> Response:
-        token = await self._sessions.open(region, credentials, until=until, previous=self._cookie(request, "session"))
+        previous = self._cookie(request, "session")
+        token = await self._sessions.open(region, credentials, until=until, previous=previous, caller=caller)
         _log_login(request, region, credentials)
         set_cookie(response, self._settings, "session", token, self._settings.session_s)
         return response

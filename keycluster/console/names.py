@@ -5,12 +5,14 @@ from typing import Final
 
 from keycluster.client import errors
 from keycluster.cluster.wire.arn import Arn, resource_of
+from keycluster.cluster.wire.key_ids import KEY_ID_PATTERN
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page
 from keycluster.reports.last_use import if_allowed
 
 _NEW_ALIAS: Final = re.compile(r"alias/(?!aws/)[A-Za-z0-9/_-]{1,250}")
-_KEY_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|mrk-[0-9a-f]{32}", re.IGNORECASE)
+_KEY_ID: Final = re.compile(KEY_ID_PATTERN.pattern, re.IGNORECASE)
+_ACCOUNT_ID: Final = re.compile(r"[0-9]{12}")
 _ACCESS_KEY_ID: Final = re.compile(r"A[KS]IA[A-Z0-9]{16}")
 
 
@@ -50,8 +52,10 @@ def bare_name(page: Page, text: str, kind: str) -> str:
     return resource.rpartition("/")[2] if resource.startswith(f"{kind}/") else text
 
 
-def principal_name(text: str) -> str:
-    """Expands `bob` to `user/bob`."""
+def principal_name(page: Page, text: str) -> str:
+    """Expands `bob` to `user/bob`, and an account id to its root's ARN, as a policy does."""
+    if _ACCOUNT_ID.fullmatch(text):
+        return f"arn:{partition_of(page)}:iam::{text}:root"
     is_bare = not re.search("[/:]", text) and text != "root" and not _ACCESS_KEY_ID.fullmatch(text)
     return f"user/{text}" if is_bare else text
 
@@ -61,9 +65,10 @@ async def principal_arn(page: Page, text: str) -> str:
 
     The name is only expanded if it is in another account, or if the user may not look it up.
     """
-    arn = text if text.startswith("arn:") else _iam_arn(page, principal_name(text))
+    name = principal_name(page, text)
+    arn = name if name.startswith("arn:") else _iam_arn(page, name)
     if (parts := Arn.parse(arn)) is None or parts.kind not in ("root", "user", "role", "assumed-role"):
-        raise BadInput(f"{text} is not a principal. Enter user/NAME, role/NAME or an ARN.")
+        raise BadInput(f"{text} is not a principal. Enter user/NAME, role/NAME, an account id or an ARN.")
     if parts.kind == "assumed-role":
         return arn.replace(":iam:", ":sts:", 1)
     # A grant may name the role of an AWS service, which needn't exist.
@@ -97,8 +102,8 @@ async def policy_arn(page: Page, text: str) -> str:
 
 
 def partition_of(page: Page) -> str:
-    """An operator's key with a limited scope has no ARN. It may not call IAM either."""
-    return Arn.of(page.caller.arn).partition if page.caller.account else "aws"
+    """An operator's key with a limited scope has no ARN."""
+    return arn.partition if (arn := Arn.parse(page.caller.arn)) else "aws"
 
 
 def _iam_arn(page: Page, resource: str) -> str:

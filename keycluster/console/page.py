@@ -25,6 +25,7 @@ from keycluster.console.forms import Fields
 from keycluster.console.regions import html_in, path_in, without_region
 from keycluster.console.sessions import Caller, Notice, Session
 from keycluster.console.settings import Settings
+from keycluster.console.shown_account import ShownAccount
 from keycluster.console.templating import templates
 
 Handler = Callable[["Page"], Awaitable[Response]]
@@ -40,11 +41,13 @@ class PageRoute:
     is_change: bool = False
     scopes: tuple[str, ...] = ()
     """The limited scopes of operators' keys that can use it. They allow no call in an account."""
+    is_of_region: bool = False
+    """Whether it shows the region, and so mustn't appear under an audited account's name."""
 
     def is_for(self, caller: Caller) -> bool:
         if caller.is_auditing:
-            return not self.is_change
-        return not caller.scope or caller.scope in self.scopes
+            return not (self.is_change or self.is_of_region)
+        return not caller.scope or caller.page_scope in self.scopes
 
 
 @dataclass(slots=True)
@@ -73,7 +76,7 @@ class Section:
 
     def _route[H: Handler](self, method: str, path: str, scopes: tuple[str, ...] = ()) -> Callable[[H], H]:
         def register(handler: H) -> H:
-            self.routes.append(PageRoute(method, path, handler, scopes=scopes))
+            self.routes.append(PageRoute(method, path, handler, scopes=scopes, is_of_region=self.is_for_operators))
             return handler
 
         return register
@@ -93,6 +96,8 @@ class Page:
     """The reason why the submitted form of a change was rejected."""
     audited: str = ""
     """The account that an operator reads, if the URL names one."""
+    account: ShownAccount | None = None
+    """The account that the page shows. None on operators' pages about the region, and in fragments."""
 
     @property
     def client(self) -> RegionOperations:

@@ -8,16 +8,24 @@ import math
 import secrets
 import time
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import trio
 
-import keycluster.client.iam  # noqa: F401  # Not on first use: by then pip may have upgraded the files.
+# A client would import these on first use. By then pip may have upgraded the files.
+import keycluster.client.iam
+import keycluster.client.renewal
+import keycluster.cluster.wire.dry_runs
+import keycluster.cluster.wire.hsm_clusters
+import keycluster.cluster.wire.key_materials
+import keycluster.cluster.wire.nodes
+import keycluster.cluster.wire.sts  # noqa: F401
 from keycluster.client import errors, system
 from keycluster.client.credentials import Credentials
 from keycluster.client.endpoints import Endpoints
 from keycluster.client.key_client import KeyClient
+from keycluster.cluster.wire.access import GetCallerPermissionsResponse
 from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.console.drafts import Drafts
 from keycluster.console.settings import RegionAddress, Settings
@@ -48,14 +56,21 @@ class Caller:
     is_operator: bool = False
     """Also true if the region didn't tell. It only selects pages: the region authorises every call."""
     is_auditing: bool = False
+    person: str = ""
+    """The id of an operator who has signed on. Then `arn` has their name, which needn't be unique."""
+
+    @property
+    def page_scope(self) -> str:
+        """The console requests no custody change, so the scope `custody` has the pages of `daily`."""
+        return "daily" if self.scope == "custody" else self.scope
 
     @property
     def may_audit(self) -> bool:
         return self.is_operator and self.scope in ("", "audit")
 
     def auditing(self, account: str) -> Caller:
-        """Returns the caller of the pages on which an operator reads an account."""
-        return Caller(f"arn:aws:iam::{account}:root", account, is_auditing=True)
+        """Returns the caller of the pages on which an operator reads an account. `arn` stays the operator's."""
+        return replace(self, account=account, scope="", is_operator=False, is_auditing=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +95,8 @@ class Session:
     csrf_token: str = field(default_factory=secrets.token_urlsafe)
     notice: Notice | None = None
     drafts: Drafts = field(default_factory=Drafts)
+    account_name: str = ""
+    """As last read. The region tells a suspended account nothing."""
 
     @property
     def expires_unix(self) -> float:
@@ -98,6 +115,11 @@ class Session:
 def digest(token: str) -> bytes:
     """Hashes a secret token for use as a dictionary key, so that the time of a lookup reveals nothing about it."""
     return hashlib.sha256(token.encode()).digest()
+
+
+def client_for(region: RegionAddress, credentials: Credentials) -> KeyClient:
+    endpoints = Endpoints(region.name, region.nodes, credentials, region.ca_file)
+    return KeyClient(endpoints, timeout=CALL_S_MAX, user_agent=CONSOLE_USER_AGENT)
 
 
 async def _identify(client: KeyClient, credentials: Credentials) -> tuple[Caller, float]:
@@ -124,10 +146,18 @@ async def _identify(client: KeyClient, credentials: Credentials) -> tuple[Caller
     return Caller(identity.arn, identity.account, is_operator=is_operator), math.inf
 
 
+async def own_standing(client: KeyClient, seconds: float = CALL_S_MAX) -> GetCallerPermissionsResponse:
+    """Reads the facts about the caller that need no permission. The node evaluates no policy for an `sts:` action."""
+    return await client.get_caller_permissions(action_names=["sts:GetCallerIdentity"], timeout=seconds)
+
+
 async def _is_operator(client: KeyClient, arn: str) -> bool:
     # A user or a role is never an operator. Asking anyway would put a denial into the audit trail.
     if any(kind in arn for kind in (":user/", ":assumed-role/")):
         return False
+    with suppress(errors.KeyclusterError):
+        if (is_operator := (await own_standing(client)).is_operator) is not None:
+            return is_operator
     try:
         await client.node_status()
     except errors.KeyclusterError as error:
@@ -168,14 +198,21 @@ class Sessions:
         return len(self._sessions)
 
     async def open(
-        self, region: RegionAddress, credentials: Credentials, *, until: float = math.inf, previous: str = ""
+        self,
+        region: RegionAddress,
+        credentials: Credentials,
+        *,
+        until: float = math.inf,
+        previous: str = "",
+        caller: Caller | None = None,
     ) -> str:
         """Logs in to the region, and returns the cookie's value. `until` caps the session, in Unix seconds.
 
         The `previous` cookie stops working. Its sessions move to the new one, unless one of them is in this region:
-        then somebody else may be logging in. Raises `TooManySessions` and the client's errors.
+        then somebody else may be logging in. Without `caller`, it asks the region. Raises `TooManySessions` and the
+        client's errors.
         """
-        session = await self._connect(region, credentials, until)
+        session = await self._connect(region, credentials, until, caller)
         token, is_further_region = secrets.token_urlsafe(), self.find(previous, region=region.name) is None
         await self._add((digest(token), region.name), session)
         if is_further_region:
@@ -202,15 +239,13 @@ class Sessions:
             await self._add((digest(token), region.name), session)
         return self.find(token, region=region.name)
 
-    async def _connect(self, region: RegionAddress, credentials: Credentials, until: float) -> Session:
-        client = KeyClient(
-            Endpoints(region.name, region.nodes, credentials, region.ca_file),
-            timeout=CALL_S_MAX,
-            user_agent=CONSOLE_USER_AGENT,
-        )
+    async def _connect(
+        self, region: RegionAddress, credentials: Credentials, until: float, caller: Caller | None = None
+    ) -> Session:
+        client = client_for(region, credentials)
         await client.open()
         try:
-            caller, lifetime_s = await _identify(client, credentials)
+            caller, lifetime_s = (caller, math.inf) if caller else await _identify(client, credentials)
         except BaseException:
             await client.aclose()
             raise

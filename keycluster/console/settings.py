@@ -1,6 +1,5 @@
 """The console's configuration."""
 
-import ipaddress
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -22,8 +21,7 @@ class RegionAddress:
     nodes: tuple[NodeAddress, ...]
     ca_file: str
     aws_urls: tuple[str, ...] = ()
-    """The public address and the nodes' AWS endpoints. Only they accept a call without an access key, which an OpenID
-    Connect login is."""
+    """The public address and the nodes' AWS endpoints. An OpenID Connect login assumes its role there."""
     ca_certificates: str = ""
     """The CAs of the public address, in PEM, if it has its own."""
 
@@ -38,6 +36,8 @@ class OidcSettings:
     scopes: tuple[str, ...] = ("openid", "email", "profile")
     ca_file: Path | None = None
     proxy: Proxy | None = None
+    operator_scopes: tuple[str, ...] = ()
+    """The operators' scopes that the login page offers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,23 +62,6 @@ class Settings:
     def cookie_name(self, purpose: str) -> str:
         """Includes the port, because browsers share cookies between the ports of a host."""
         return f"{'__Host-' if self.is_https else ''}keycluster-{purpose}-{urlsplit(self.url).port or 0}"
-
-
-def is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
-
-
-def is_protected(url: str) -> bool:
-    """Whether a secret may be sent to this URL: over TLS, or within this machine."""
-    try:
-        parts = urlsplit(url)
-    except ValueError:
-        return False
-    host = parts.hostname or ""
-    return bool(host) and (parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host)))
 
 
 class _Node(msgspec.Struct):

@@ -10,8 +10,9 @@ from typing import Final
 import jinja2
 
 from keycluster.cluster.wire.arn import Arn, account_of, resource_of
-from keycluster.console import charts, formatting, regions
+from keycluster.console import charts, formatting, pairs, regions
 from keycluster.reports import command_lines
+from keycluster.reports.access_reports import condition_word
 
 MEDIA_TYPES: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
@@ -59,10 +60,13 @@ def templates() -> jinja2.Environment:
         arn=Arn.of,
         fingerprint=formatting.fingerprint,
         pretty_json=formatting.pretty_json,
+        code_spans=formatting.code_spans,
     )
     environment.globals.update(
+        condition_word=condition_word,
         url=formatting.url,
         cli=formatting.cli,
+        typed_pairs=pairs.typed_pairs,
         path_in=regions.path_in,
         command_in=command_lines.command_in,
         new_form_id=lambda: secrets.token_hex(16),

@@ -17,6 +17,9 @@ BACKUP_AGE_S_MAX: Final = 36 * HOUR_S
 UNARCHIVED_S_MAX: Final = 120
 LINK_LAG_S_MAX: Final = 300
 
+KEY_EXPIRY_NOTICE_S: Final = 14 * DAY_S
+KEY_IN_USE_S: Final = 7 * DAY_S
+"""A permanent operator key counts as in use for this long. Neither limit has an alert."""
 OWN_CLOCK_OFFSET_S_MAX: Final = 60
 """For `doctor`'s own machine, whose clock reveals voters that are all equally wrong. It has no alert."""
 CA_FILE_S_MIN: Final = 365 * DAY_S

@@ -6,11 +6,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from keycluster.cluster.wire.admin import (
+    AccessKeyEntry,
     DescribeRotationResponse,
     NodeCondition,
     NodeInspection,
     NodeStatusResponse,
     NodeWarning,
+    OperatorBinding,
 )
 from keycluster.cluster.wire.errors import NOT_READY
 
@@ -104,6 +106,13 @@ class CaFile:
 
 
 @dataclass(frozen=True, slots=True)
+class Operators:
+    keys: Sequence[AccessKeyEntry]
+    """The operators' active permanent keys."""
+    bindings: Sequence[OperatorBinding]
+
+
+@dataclass(frozen=True, slots=True)
 class RegionHealth:
     nodes: tuple[NodeHealth, ...]
     newest: NodeStatusResponse | None
@@ -115,6 +124,12 @@ class RegionHealth:
     own_clock_offset_s: float | None = None
     """The observer's clock minus cluster time, if it was measured."""
     ca_file: CaFile | None = None
+    operators: Operators | str | None = None
+    """None if the observer didn't ask. A string says why they are unknown."""
+    open_theft_items: Mapping[str, int] | str = "only `keycluster doctor` asks for them"
+    """Their numbers by kind. A string says why they are unknown."""
+    undeclared_thefts: tuple[str, ...] = ()
+    """The nodes that were stolen while the region couldn't record a theft."""
     is_self_tested: bool = False
     """Whether the observer has just requested self-tests. Otherwise the nodes' `peer_dials` may be outdated."""
 

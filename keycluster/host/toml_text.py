@@ -8,11 +8,10 @@ from typing import Any, Final
 from keycluster.host.text import name_of
 
 KEY_PARTS_MAX: Final = 32
-"""tomllib's memory grows with the square of a dotted key's parts."""
+"""tomllib's memory grows with the square of a dotted key's parts. Within its own limit, 64 KiB can take 130 MiB."""
 
 _KEY_PART: Final = r"""(?:[\w-]+|'[^'\n]*'|"[^"\\\n]*(?:\\.[^"\\\n]*)*")"""
 _LONG_KEY: Final = re.compile(rf"(?:\.[ \t]*{_KEY_PART}[ \t]*){{{KEY_PARTS_MAX}}}", re.ASCII)
-_AT_FAULT: Final = re.compile(r"\(at line (\d+), column (\d+)\)$")
 
 
 def parse_toml(text: str, *, parse_float: Callable[[str], Any] = float) -> dict[str, Any]:
@@ -23,16 +22,8 @@ def parse_toml(text: str, *, parse_float: Callable[[str], Any] = float) -> dict[
     try:
         return tomllib.loads(text, parse_float=parse_float)
     except tomllib.TOMLDecodeError as error:
-        raise ValueError(f"not TOML: {error}{_odd_character(str(error), text)}") from None
+        # The character at fault is named, since it may look like a valid quotation mark or space.
+        character = error.doc[error.pos : error.pos + 1].strip(" \n")
+        raise ValueError(f"not TOML: {error}{f': {name_of(character)}' if character else ''}") from None
     except RecursionError:
         raise ValueError("the TOML is nested too deeply") from None
-
-
-def _odd_character(error: str, text: str) -> str:
-    """Names the character that caused a TOML error, since it may look like a valid quotation mark or space."""
-    found = _AT_FAULT.search(error)
-    if found is None:
-        return ""
-    line = text.split("\n")[int(found[1]) - 1]
-    character = line[int(found[2]) - 1 :][:1]
-    return f": {name_of(character)}" if character.strip(" ") else ""

@@ -1,16 +1,16 @@
 """The KMS plugin's HTTP probes for the kubelet: `/health` for the process, and `/ready` for its key."""
 
 from http import HTTPStatus
-from typing import Final
+from typing import Final, override
 
 import trio
 
 from keycluster.cluster.environment import Network
 from keycluster.kubernetes.errors import SetupError
 from keycluster.kubernetes.kms_plugin import KmsPlugin
-from keycluster.node.api.http import HttpRequest
-from keycluster.node.monitoring.listener import PLAIN, Answer, ProbeListener
-from keycluster.node.settings.listeners import MetricsConfig
+from keycluster.node.common.http import HttpRequest
+from keycluster.node.common.monitoring.listener import PLAIN, Answer, ProbeListener
+from keycluster.node.common.settings.listeners import MetricsConfig
 
 CHECK_S_MAX: Final = 3.0
 USABLE_S: Final = 90.0
@@ -31,6 +31,7 @@ class PluginProbes(ProbeListener):
         except OSError as error:
             raise SetupError(f"--probe-port: can't listen at {self._config.listen}: {error.strerror}") from None
 
+    @override
     async def _answer(self, request: HttpRequest) -> Answer:
         match request.target.partition(b"?")[0]:
             case b"/health":

@@ -40,17 +40,17 @@ from keycluster.host.text import read_text
 from keycluster.kubernetes.api_client import ApiError, KubernetesApi, Record
 from keycluster.kubernetes.errors import SetupError
 from keycluster.kubernetes.region_secrets import CA, ENDPOINTS, FOUNDER, RegionSecrets
-from keycluster.node.config import NodeConfig, parse_config
-from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey
-from keycluster.node.identity.pki import to_pem
-from keycluster.node.membership.bootstrap import found_region
-from keycluster.node.membership.endpoint_node import EndpointNode
-from keycluster.node.membership.join_token import parse_join_token
-from keycluster.node.membership.joining import JoinFailed, join_region
-from keycluster.node.seals.sealing import SealError
-from keycluster.node.settings.seals import SealConfig
-from keycluster.node.settings.toml_file import ConfigError
-from keycluster.node.storage.data_directory import DirectoryTaken, holds_node
+from keycluster.node.common.identity.pki import to_pem
+from keycluster.node.common.seals.sealing import SealError
+from keycluster.node.common.settings.seals import SealConfig
+from keycluster.node.common.settings.toml_file import ConfigError
+from keycluster.node.kms.config import NodeConfig, parse_config
+from keycluster.node.kms.upkeep.data_directory import DirectoryTaken, holds_node
+from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret, InvalidAccessKey
+from keycluster.node.kms.upkeep.membership.bootstrap import found_region
+from keycluster.node.kms.upkeep.membership.endpoint_node import EndpointNode
+from keycluster.node.kms.upkeep.membership.join_token import parse_join_token
+from keycluster.node.kms.upkeep.membership.joining import JoinFailed, join_region
 
 RETRY_S_MIN: Final = 0.5
 RETRY_S_MAX: Final = 10.0

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from keycluster.kubernetes.api_client import KubernetesApi, Record
-from keycluster.node.identity.access_keys import AccessKeySecret
-from keycluster.node.membership.endpoint_node import EndpointNode
+from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret
+from keycluster.node.kms.upkeep.membership.endpoint_node import EndpointNode
 
 ENDPOINTS: Final = "endpoints.json"
 CA: Final = "ca.pem"

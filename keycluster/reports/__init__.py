@@ -9,6 +9,8 @@ recent_calls.py     a key's recent calls, checked against a new key policy
 last_use.py         the last use of keys and identities
 primary_settings.py the policy and tags that a new replica takes over
 kept_settings.py    the stored settings that a repeated command or form keeps
+listings.py         all pages of the operators' lists
+access_keys.py      the scope, owner and state of an access key
 impacts/            the effects of destructive steps, for `--dry-run` and the console
 command_lines.py    quoting for the commands that a report suggests
 csv_cells.py        escaping for CSV files

@@ -15,6 +15,7 @@ from keycluster.cluster.wire import access
 from keycluster.cluster.wire.access import ALLOWED, ASSUME_ROLE, CONDITIONAL, DENIED, ActionAccess, PrincipalAccess
 from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import AccessDeniedException
+from keycluster.cluster.wire.key_ids import is_multi_region
 from keycluster.cluster.wire.shape import Shape
 from keycluster.reports.access_paths import AccessPath, RoleGraph, extend
 from keycluster.reports.live_sessions import LiveSessions
@@ -50,12 +51,11 @@ class KeyAccessReport(Shape, frozen=True, kw_only=True):
     escalations: tuple[AccessPath, ...]
     """Permissions with which a principal may be able to give itself access."""
     left_out: tuple[str, ...]
+    """The checks that couldn't be made, so that access may be missing (safety rule 4)."""
     not_covered: str
-    """The ways to this key that the region can't list."""
+    """The report's scope: the ways to this key's data that the region can't list, whatever the caller may read."""
     selected: tuple[str, ...] = ()
     """Each way in which the name in `principal_filter` was understood."""
-    omissions: tuple[str, ...] = ()
-    """Those of `left_out` that may hide access to this key, and not only to a related key in another region."""
 
 
 class PolicyPreview(access.PreviewKeyPolicyResponse, frozen=True, kw_only=True):
@@ -101,8 +101,7 @@ async def key_access(
     actions = tuple(dict.fromkeys(action_names or page.actions))
 
     # Separate the principals that have access from those that could give it to themselves, through the key or IAM.
-    is_multi_region = ":key/mrk-" in page.key_arn
-    escalating = {action for action in _ESCALATING if is_multi_region or action != "kms:ReplicateKey"}
+    escalating = {action for action in _ESCALATING if is_multi_region(page.key_arn) or action != "kms:ReplicateKey"}
     direct = _only(principals, actions.__contains__, include_denied=include_denied)
     empowered = [
         each for row in principals for each in _only([row], (escalating | _reencryptions(row, actions)).__contains__)
@@ -124,16 +123,16 @@ async def key_access(
     # Omissions are judged before the filter, because the selected principal may hold a session that couldn't be listed.
     types = {path.type for path in (*_direct_paths(direct), *paths, *escalations)}
     of_sessions = sessions.left_out if types & {"role", "session", "service"} else ()
-    omissions = (*graph.left_out, *of_sessions, *selection.left_out)
     return KeyAccessReport(
         key_arn=page.key_arn,
         actions=actions,
         principals=tuple(row for row in direct if row.principal in selection.entries),
         paths=tuple(path for path in paths if path.principal in selection.entries),
         escalations=tuple(path for path in escalations if path.principal in selection.entries),
-        left_out=(*omissions, *(await _related_keys(client, page.key_arn) if is_multi_region else ())),
-        omissions=omissions,
-        not_covered=_not_covered(types),
+        left_out=(*graph.left_out, *of_sessions, *selection.left_out),
+        not_covered=_not_covered(
+            types, await _related_regions(client, page.key_arn) if is_multi_region(page.key_arn) else ""
+        ),
         selected=tuple(selection.meanings),
     )
 
@@ -149,9 +148,11 @@ def _reencryptions(row: PrincipalAccess, actions: Sequence[str]) -> set[str]:
     }
 
 
-def _not_covered(types: set[str]) -> str:
+def _not_covered(types: set[str], related_regions: str) -> str:
     """Names the ways that can't be listed, given the types of principal that have access."""
+    related = f"who can use the related keys in {related_regions}, which decrypt the same data under their own policies"
     ways = {
+        related: related_regions,
         "whoever another account with access lets assume its roles": types & {"account", "external", "anyone"},
         "the users in a service's own account": types & {"service", "service principal"},
         "operators, who can create an access key for any account": True,
@@ -159,14 +160,14 @@ def _not_covered(types: set[str]) -> str:
     return "; ".join(text for text, applies in ways.items() if applies)
 
 
-async def _related_keys(client: RegionOperations, key_arn: str) -> tuple[str, ...]:
-    """Returns the omission for a multi-Region key, unless it certainly has no related key."""
+async def _related_regions(client: RegionOperations, key_arn: str) -> str:
+    """Names the other regions of a multi-Region key. Returns "" if it certainly has none."""
     where = "any other regions"
     with suppress(AccessDeniedException):
         if related := (await client.describe_key(key_id=key_arn)).key_metadata.multi_region_configuration:
             keys = (related.primary_key, *(related.replica_keys or ()))
             where = ", ".join(each.region or "" for each in keys if each is not None and each.arn != key_arn)
-    return (f"the related keys in {where}, which have their own policies and decrypt the same data",) if where else ()
+    return where
 
 
 def _only(
@@ -250,6 +251,7 @@ def _exposures(paths: Iterable[AccessPath], verb: str) -> list[str]:
             "account": f"Account {account_of(path.principal)}",
             "external": f"{path.principal}, of account {account_of(path.principal)},",
             "provider": f"Holders of identity tokens from {path.principal.partition('/')[2]}",
+            "anchor": f"Holders of certificates from {path.principal}",
             "service principal": f"The service {path.principal}",
         }[path.type]
         way = f", by assuming {path.steps[0].role}" if path.steps else ""
@@ -263,3 +265,17 @@ def _exposures(paths: Iterable[AccessPath], verb: str) -> list[str]:
 def _listed(actions: Sequence[str]) -> str:
     named, more = actions[:_ACTIONS_NAMED_MAX], len(actions) - _ACTIONS_NAMED_MAX
     return ", ".join(action.removeprefix("kms:") for action in named) + (f" and {more} more" if more > 0 else "")
+
+
+def condition_word(conditions: Sequence[access.AccessCondition], place: int) -> str:
+    """Returns the word before a decision's condition. A grant and a policy's Allow are two ways in, not two limits."""
+
+    def way(condition: access.AccessCondition) -> str:
+        kind = condition.statement.policy_type if condition.statement else ""
+        return "grant" if condition.grant_id else "policy" if kind in ("key policy", "identity policy") else ""
+
+    own = conditions[place]
+    if own.effect != "Allow":
+        return "unless"
+    earlier = {way(one) for one in conditions[:place] if one.effect == "Allow"} - {""}
+    return "or if" if way(own) and earlier and way(own) not in earlier else "if"

@@ -15,6 +15,8 @@ def csv_cell(value: object) -> str:
         return str(value)
     if not (text := str(value)).isprintable():
         text = "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+    if text[:1].isalnum() and text.isascii() and ";" not in text:  # Most cells are ids, names and times.
+        return text
     # Where the list separator is a semicolon, a spreadsheet starts a new cell after each one.
     return ";".join(f"'{part}" if _is_formula(part) else part for part in text.split(";"))
 

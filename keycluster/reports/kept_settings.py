@@ -5,14 +5,12 @@ Each command or form whose omitted option would overwrite a setting gets that op
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keycluster.cluster.command_failure import CommandFailed
 from keycluster.cluster.wire.errors import AccessDeniedException
-
-if TYPE_CHECKING:
-    from keycluster.client.key_client import RegionOperations
-    from keycluster.cluster.wire.operations import GrantConstraints
+lazy from keycluster.client.key_client import RegionOperations
+lazy from keycluster.cluster.wire.operations import GrantConstraints
 
 ROTATION_DAYS_DEFAULT: Final = 365
 

@@ -1,14 +1,15 @@
-"""Looks up when a key or an identity was last used, and selects keys by it."""
+"""Looks up when a key, its material or an identity was last used, and selects keys by it."""
 
 import time
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, override
 
 from keycluster.client import errors
 from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire.access import FoundKey
+from keycluster.cluster.wire.key_materials import KeyMaterial, ListKeyMaterialsResponse
 
 DAY_S: Final = 86_400
 RECENT_DAYS: Final = 30
@@ -22,6 +23,7 @@ class LastUse:
     time: float | None = None
     is_known: bool = True
 
+    @override
     def __str__(self) -> str:
         return self.text if self.time is None else f"{self.text}, {_utc(self.time)}"
 
@@ -59,6 +61,12 @@ async def of_key(client: RegionOperations, key_id: str) -> LastUse:
     if found.tracking_start_date is None:
         return unknown("the region hasn't begun to record uses")
     return LastUse(f"None since {_utc(found.tracking_start_date)}")
+
+
+def of_material(listed: ListKeyMaterialsResponse, material: KeyMaterial) -> LastUse:
+    if (use := material.last_use) is not None:
+        return LastUse(use.operation, use.timestamp)
+    return LastUse("None" if listed.untracked_until is None else f"None since {_utc(listed.untracked_until)}")
 
 
 async def of_access_key(client: RegionOperations, access_key_id: str) -> LastUse:

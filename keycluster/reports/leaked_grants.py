@@ -20,7 +20,7 @@ class LeakedGrants:
     unknown: int = 0
     """The grants that may have come from the access key too."""
     is_known: bool = True
-    """Whether the region has the access key."""
+    """Whether the region has the access key, or knows the person."""
 
     @property
     def summary(self) -> str:
@@ -30,13 +30,17 @@ class LeakedGrants:
     @property
     def doubts(self) -> tuple[str, ...]:
         absent = "the region has no access key with this id. Check it, unless the key was deleted or has expired."
+        may_be_mistyped = not self.is_known and not self.grants  # That must not pass for an all-clear.
+        return (absent,) * may_be_mistyped + self.unknown_origins
+
+    @property
+    def unknown_origins(self) -> tuple[str, ...]:
         text = (
             f"{self.unknown:,} other grants have an unknown origin: it is from before region version 7, or is a long "
             "chain of sessions or grants. `keycluster audit query --all-accounts --operation CreateGrant` finds those "
             "that the trail has."
         )
-        may_be_mistyped = not self.is_known and not self.grants  # That must not pass for an all-clear.
-        return (absent,) * may_be_mistyped + (text,) * bool(self.unknown)
+        return (text,) * bool(self.unknown)
 
 
 async def find_grants(

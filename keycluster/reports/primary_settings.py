@@ -4,9 +4,10 @@ import json
 import re
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any, Final
+from typing import Final
 
 from keycluster.client.key_client import RegionOperations
+from keycluster.cluster.wire.policy_statements import listed, statements_of
 from keycluster.reports.last_use import if_allowed
 
 _UNIQUE_ID: Final = re.compile(r'"(aida|aroa)[a-z0-9]{12,}')
@@ -36,11 +37,11 @@ async def read_primary(client: RegionOperations, key: str) -> PrimarySettings:
 
 def why_not_copyable(policy: str, *, home: str, region: str) -> str | None:
     """Returns the reason why a Deny of a stored key policy in `home` would mean something else in `region`."""
-    for statement in _listed(json.loads(policy)["Statement"]):
+    for statement in statements_of(policy):
         if statement["Effect"] != "Deny":
             continue
         condition = json.dumps(statement.get("Condition", {})).lower()
-        if not any(fnmatchcase(region, _region_in(each)) for each in _listed(statement.get("Resource", "*"))):
+        if not any(fnmatchcase(region, _region_in(each)) for each in listed(statement.get("Resource", "*"))):
             return f"a Deny in the primary's policy has no Resource in {region}"
         if _names(condition, home) and not _names(condition, region):
             return f"a Deny in the primary's policy has a condition on {home}, but not on {region}"
@@ -58,7 +59,3 @@ def _names(text: str, region: str) -> bool:
 def _region_in(resource: str) -> str:
     parts = resource.split(":")
     return parts[3] if len(parts) > 3 else "*"
-
-
-def _listed(element: Any) -> list[Any]:
-    return element if isinstance(element, list) else [element]

@@ -14,7 +14,9 @@ from msgspec.structs import replace
 
 from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, AccessCondition, AccessDecision
 
-OUTSIDE: Final = frozenset({"account", "external", "anyone", "provider", "token", "service principal"})
+LOGINS: Final = frozenset({"provider", "token", "anchor", "certificate"})
+"""The types of principal that have no credentials, so that nobody can become one by assuming a role."""
+OUTSIDE: Final = frozenset({"account", "external", "anyone", "service principal", *LOGINS})
 """The types of principal that don't belong to the account."""
 _FOREIGN_TRUST: Final = AccessCondition(effect="Allow", text="a role of that account trusts it, directly or in a chain")
 
@@ -66,7 +68,7 @@ class RoleChains:
     def callers(self, entry: Entry) -> Mapping[Entry, AccessDecision]:
         """Returns the principals that can become `entry` with one call."""
         if entry.type in OUTSIDE:
-            return {} if entry.type in ("provider", "token") or ":user/" in entry.principal else self._leaving
+            return {} if entry.type in LOGINS or ":user/" in entry.principal else self._leaving
         return self._trusted.get(entry.role_name, {})
 
     def leading_to(self, targets: Iterable[Entry]) -> dict[Entry, FirstStep]:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from keycluster.cluster.policies.principals import EVERYBODY
 from keycluster.cluster.wire.access import DENIED, AccessDecision
-from keycluster.reports.role_chains import OUTSIDE, Entry, RoleChains
+from keycluster.reports.role_chains import LOGINS, OUTSIDE, Entry, RoleChains
 from keycluster.review.permissions import Permissions
 from keycluster.review.principals import Parties
 
@@ -17,6 +17,8 @@ class IndirectAccess(NamedTuple):
     permissions: Permissions
     roles: tuple[str, ...]
     """The ARNs of the reachable roles that have access. Another account's entry stands for its roles."""
+    conditional_roles: tuple[str, ...]
+    """Those of `roles` to which every chain has a condition, or a trust policy of another account."""
 
 
 class IndirectPermissions:
@@ -41,7 +43,7 @@ class IndirectPermissions:
         for role_arn, decisions in trusts.items():
             for caller, decision in decisions.items():
                 chains.add_trust(role_arn, self._entries[caller], decision)
-        if any(entry.type in OUTSIDE - {"provider"} for entry in self._entries.values()):
+        if any(entry.type in OUTSIDE - LOGINS for entry in self._entries.values()):
             for identity, party in self._parties.by_identity.items():
                 if party.type not in OUTSIDE and (decision := self._parties.leaving(party)).access != DENIED:
                     chains.add_leaving(self._entries[identity], decision)
@@ -70,5 +72,7 @@ class IndirectPermissions:
             for role in possible:
                 permissions.add(self._direct[role], is_certain=role in certain)
             arns = sorted(self._entries[role].principal for role in possible)
-            self._known[possible, certain] = IndirectAccess(permissions, tuple(arns))
+            sure = {self._entries[role].principal for role in certain}
+            conditional = tuple(arn for arn in arns if arn not in sure)
+            self._known[possible, certain] = IndirectAccess(permissions, tuple(arns), conditional)
         return self._known[possible, certain]

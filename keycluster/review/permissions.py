@@ -6,7 +6,7 @@ that the analysis evaluated have the same outcomes. The remaining keys are treat
 """
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
@@ -97,6 +97,8 @@ class KeyPermissions:
         """The keys whose policy or grants name each identity."""
         self._classes: defaultdict[Hashable, int] = defaultdict(int)
         """The classes of keys for the account's principals that they don't name."""
+        self._grant_counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        """The number of each identity's grants, by key ARN."""
         self._index: KeyIndex | None = None
 
     def add(self, key: ReviewedKey) -> None:
@@ -114,10 +116,10 @@ class KeyPermissions:
         shared_with = accounts_allowed(policy.document, account)
         analysis = ResourceAnalysis(key.arn, account, policy, details.policy, Work(), shared_with=shared_with)
         grants = defaultdict[str, set[tuple[str, bool]]](set)
-        for grant in details.grants:
-            grants[parties.grantee(grant.grantee)] |= {
-                (f"kms:{name}", grant.is_constrained) for name in grant.operations
-            }
+        for grant, count in Counter(details.grants).items():
+            grantee = parties.grantee(grant.grantee)
+            grants[grantee] |= {(f"kms:{name}", grant.is_constrained) for name in grant.operations}
+            self._grant_counts[grantee][key.arn] += count
         statements = _statements(analysis, parties.unique_ids(details.principals))
         actions = _actions(summary.key_spec, summary.key_usage, is_multi_region=summary.multi_region)
         self._keys.append(_Key(analysis, actions, statements, {name: frozenset(each) for name, each in grants.items()}))
@@ -130,12 +132,19 @@ class KeyPermissions:
         """Returns the keys whose policy or grants name the identity itself."""
         return set_of(self._naming.get(identity, ()))
 
+    def grants_of(self, identity: str) -> dict[str, int]:
+        """Returns the number of grants that apply to one party, by key ARN."""
+        found = Counter[str]()
+        for name in grantee_names(self._parties.by_identity[identity].subject.principal):
+            found.update(self._grant_counts.get(name, {}))
+        return dict(found)
+
     def of(self, identity: str) -> Permissions:
         """Returns one party's permissions. Add all keys first."""
         party = self._parties.by_identity[identity]
         principal, is_own = party.subject.principal, party.subject.principal.account == self._parties.account
         names = frozenset({*principal.itself, *principal.chain, principal.account})
-        if party.type in ("provider", "service principal"):  # These can only assume roles.
+        if party.type in ("provider", "anchor", "service principal"):  # These can only assume roles.
             return Permissions()
         naming = grantee_names(principal) if is_own else names
         special = {place for name in naming for place in self._naming.get(name, ())}

@@ -19,7 +19,8 @@ from keycluster.cluster.policies import Policy, PolicyKind, as_service, root, se
 from keycluster.cluster.policies.budget import IN_THREAD
 from keycluster.cluster.policies.condition_keys import ORGANISATION_ID, ORGANISATION_PATH
 from keycluster.cluster.policies.principal_element import named_identity
-from keycluster.cluster.policies.principals import EVERYBODY
+from keycluster.cluster.policies.principals import EVERYBODY, ROLES_ANYWHERE, certificate_holder
+from keycluster.cluster.policies.trust import named_anchors
 from keycluster.cluster.schema.iam.identities import PolicyRecord
 from keycluster.cluster.wire.access import ASSUME_ROLE, AccessDecision, IdentityDetails
 from keycluster.cluster.wire.arn import account_of, resource_of
@@ -115,6 +116,8 @@ class Parties:
         ids = tuple(self.unique_ids(current).items())
         policy = compiled(self.account, text, kind, IN_THREAD, unique_ids=ids)
         named = named_in(text, policy.document, ids, self.partition)
+        if named_anchors(policy.document):  # Its anchors stand for the service, which has no account.
+            named.pop(ROLES_ANYWHERE, None)
         for identity, written in named.items():
             self._note(identity, current.get(written, written))
         return policy, list(named)
@@ -137,6 +140,8 @@ class Parties:
         unique_id, _, session_name = identity.partition(":")
         if ":oidc-provider/" in arn:
             self._add(identity, Candidate(arn, "provider", web_identity(arn)))
+        elif ":trust-anchor/" in arn:
+            self._add(identity, Candidate(arn, "anchor", certificate_holder(arn)))
         elif not arn.startswith("arn:") and arn != EVERYBODY:
             principal = as_service(root(UNKNOWN_ACCOUNT, self.partition), arn)
             self._add(identity, Candidate(arn, "service principal", principal))

@@ -18,6 +18,8 @@ from keycluster.reports.role_chains import OUTSIDE
 from keycluster.review.findings import (
     KINDS,
     NOT_COVERED,
+    OF_GUARDRAIL,
+    OF_OTHER_REGIONS,
     AccessReview,
     Finding,
     KeyGroup,
@@ -76,8 +78,9 @@ def review_account(
                         outside[place].append((party.arn, group))
         count = (direct[identity].keys | indirect.permissions.keys).bit_count()
         if count or party.type not in OUTSIDE:
-            keys_of = partial(PrincipalKeys, principal=party.arn, type=party.type, roles=indirect.roles)
-            principals.append(keys_of(count=count, groups=tuple(groups)))
+            grants = on_keys.grants_of(identity) or None
+            keys_of = partial(PrincipalKeys, principal=party.arn, type=party.type, roles=indirect.roles, grants=grants)
+            principals.append(keys_of(count=count, groups=tuple(groups), conditional_roles=indirect.conditional_roles))
     public = direct.get("*", Permissions()).public, chains.of_strangers().possible
     findings += [*_sharing_findings(snapshot, outside, public), *_key_findings(snapshot, thresholds)]
     findings += _credential_findings(snapshot, thresholds)
@@ -86,7 +89,6 @@ def review_account(
         *((key.arn, key.aliases) for key in snapshot.keys),
         *((k.key_arn, k.aliases) for k in snapshot.unreadable),
     ]
-    omissions = tuple(_omissions(snapshot, thresholds, is_inconsistent=parties.is_inconsistent))
     return AccessReview(
         account=snapshot.account_id,
         region=snapshot.account.region,
@@ -96,10 +98,10 @@ def review_account(
         aliases={arn: names for arn, names in aliases if names},
         findings=tuple(sorted(findings, key=lambda finding: list(KINDS).index(finding.kind))),
         principals=tuple(sorted(principals, key=lambda each: (each.type not in OUTSIDE, -each.count, each.principal))),
-        left_out=(*omissions, *_out_of_scope(snapshot)),
-        omissions=omissions,
-        not_covered=NOT_COVERED,
+        left_out=tuple(_omissions(snapshot, thresholds, is_inconsistent=parties.is_inconsistent)),
+        not_covered="; ".join(_out_of_scope(snapshot)),
         trusted_findings=trusted.hidden,
+        is_suspended=snapshot.account.is_suspended,
     )
 
 
@@ -120,10 +122,12 @@ def _trust_findings(
         if party.type not in OUTSIDE or (party.type == "service principal" and is_linked):
             continue
         anyone = LIMITED_TEXT if decision.is_limited else "Every account"
-        who = {"anyone": anyone, "provider": f"Tokens from {party.arn.partition('/')[2]}"}.get(party.type)
+        of_tokens = f"Tokens from {party.arn.partition('/')[2]}"
+        who = {"anyone": anyone, "provider": of_tokens, "anchor": f"Certificates from {party.arn}"}.get(party.type)
         terms = "".join(f", {'if' if one.effect == 'Allow' else 'unless'} {one.text}" for one in tests)
         is_public = party.type == "anyone" and not decision.is_limited
         is_open = is_public or (party.type == "provider" and _admits_every_token(policy, party.arn))
+        is_open |= party.type == "anchor" and _admits_every_certificate(policy, party.arn)
         if is_open or not trusted.hides(party.arn):
             kind = "open-trust" if is_open else "outside-trust"
             yield Finding(kind=kind, subject=role.arn, detail=f"{who or party.arn} can assume it{terms}.")
@@ -133,13 +137,28 @@ def _admits_every_token(policy: Policy, provider: str) -> bool:
     """Whether an Allow for the provider tests no claim that tells its subjects apart."""
 
     def restricts(condition: WrittenCondition) -> bool:
-        is_claim = condition.key.name.startswith("oidc:") and condition.key.name not in CLAIMS_OF_NO_SUBJECT
-        fixed = (re.sub(r"\$\{[^}]*\}", "", value) for value in condition.values)
-        is_wildcard = any(not value.strip("*?" if "Like" in condition.operator else "") for value in fixed)
-        return is_claim and not is_wildcard and "Not" not in condition.operator and condition.operator != "Null"
+        name = condition.key.name
+        return name.startswith("oidc:") and name not in CLAIMS_OF_NO_SUBJECT and _needs_value(condition)
 
     allows = (one for one in policy.document.statements if one.admits_tokens and provider in one.named.providers)
     return any(not any(map(restricts, one.conditions)) for one in allows)
+
+
+def _admits_every_certificate(policy: Policy, anchor: str) -> bool:
+    """Whether an Allow for the anchor tests none of the names that tell its certificates apart."""
+
+    def restricts(condition: WrittenCondition) -> bool:
+        is_name = condition.part.startswith(("x509subject/", "x509san/")) or "SourceIdentity" in condition.key.name
+        return is_name and _needs_value(condition) and not condition.operator.endswith("IfExists")
+
+    allows = (one.conditions for one in policy.document.statements if one.admits_certificates)
+    return any(any(anchor in one.values for one in tests) and not any(map(restricts, tests)) for tests in allows)
+
+
+def _needs_value(condition: WrittenCondition) -> bool:
+    fixed = (re.sub(r"\$\{[^}]*\}", "", value) for value in condition.values)
+    is_wildcard = any(not value.strip("*?" if "Like" in condition.operator else "") for value in fixed)
+    return not is_wildcard and "Not" not in condition.operator and condition.operator != "Null"
 
 
 def _sharing_findings(
@@ -163,7 +182,10 @@ def _sharing_findings(
                 else:
                     actions["shared-key", LIMITED_TEXT if principal == "*" else principal].append(action[4:])
             for (kind, who), names in actions.items():
-                detail = f"{who} may call {', '.join(names)}{way}."
+                # Such a chain may pass through another account, whose trust policies the review can't read.
+                unsure = [name for name in names if group.is_indirect and f"kms:{name}" in group.conditional]
+                terms = f" That depends on conditions, or on other accounts, for {', '.join(unsure)}." if unsure else ""
+                detail = f"{who} may call {', '.join(names)}{way}.{terms}"
                 yield Finding(kind=kind, subject=snapshot.keys[place].arn, detail=detail)
 
 
@@ -197,17 +219,18 @@ def _credential_findings(snapshot: Snapshot, thresholds: Thresholds) -> Iterator
             yield Finding(
                 kind="old-credential", subject=key.user_arn, detail=f"{name}: Created on {_date(key.created)}."
             )
+        if key.is_active:
+            used = "It has no recorded use" if key.last_used is None else f"Last used on {_date(key.last_used)}"
+            yield Finding(kind="permanent-credential", subject=key.user_arn, detail=f"{name}: {used}.")
 
 
 def _out_of_scope(snapshot: Snapshot) -> Iterator[str]:
     account = snapshot.account
-    if count := sum(key.summary.multi_region for key in snapshot.keys):
-        yield (
-            f"other regions' policies and uses of {count:,} multi-Region keys, whose replicas decrypt the same data: "
-            "review those regions too"
-        )
+    if any(key.summary.multi_region for key in snapshot.keys):
+        yield OF_OTHER_REGIONS
     if any(one.decision.access == CONDITIONAL for one in (*account.guardrail_for_own, *account.guardrail_for_others)):
-        yield "the conditions of the region's guardrail, which may deny conditional access: see `keycluster key access`"
+        yield OF_GUARDRAIL
+    yield NOT_COVERED
 
 
 def _omissions(snapshot: Snapshot, thresholds: Thresholds, *, is_inconsistent: bool) -> Iterator[str]:

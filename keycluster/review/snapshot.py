@@ -96,13 +96,13 @@ async def _access_keys(client: RegionOperations, user_arn: str) -> list[Reviewed
 
 
 async def _all_grants(client: RegionOperations, key_arn: str) -> tuple[access.GrantSummary, ...]:
-    found = set()
+    found = []
     try:
         async for page in client.paginate(client.list_grants, key_id=key_arn, limit=100):
             for grant in page.grants or ():
                 grantee, is_constrained = grant.grantee_principal or "", grant.constraints is not None
                 operations = grant.operations or ()
-                found.add(access.GrantSummary(grantee=grantee, operations=operations, is_constrained=is_constrained))
+                found.append(access.GrantSummary(grantee=grantee, operations=operations, is_constrained=is_constrained))
     except NotFoundException:  # The key has just been deleted.
         return ()
     return tuple(found)

@@ -9,7 +9,7 @@ class Trusted:
     """Access for `*` is never trusted, and neither is an open trust policy."""
 
     def __init__(self, names: Iterable[str] = ()) -> None:
-        """A name is an account's id, the ARN of a root, user or role, an issuer's URL, or a service principal."""
+        """A name is an account's id, the ARN of a root, user, role or trust anchor, an issuer's URL, or a service."""
         self._names = {_identity(name) for name in names} - {"*"}
         self.hidden = 0
         """The number of findings that `hides` has left out."""
@@ -17,7 +17,7 @@ class Trusted:
     def hides(self, principal: str) -> bool:
         """Whether the principal, or its account, is trusted. A trusted role doesn't make its whole account trusted."""
         arn = Arn.parse(principal)
-        account = arn.account if arn is not None and arn.kind != "oidc-provider" else ""
+        account = arn.account if arn is not None and arn.kind not in ("oidc-provider", "trust-anchor") else ""
         is_trusted = _identity(principal) in self._names or (bool(account) and account in self._names)
         self.hidden += is_trusted
         return is_trusted

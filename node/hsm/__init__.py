@@ -1,8 +1,8 @@
 """An HSM node: a process that holds one tenant's keys in a token, for custom key stores and KMIP clients.
 
-It isn't a member of a region, and shares only lower-level code with KMS nodes.
+It isn't a member of a region, and shares only `node/common/` with KMS nodes.
 
-The terms of this package, of `node/hsm_protocol/` and of `cluster/wire/hsm*.py`:
+The terms of this package, `keycluster/officer/`, `node/common/hsm_protocol/` and `cluster/wire/hsm*.py`:
 
     member              a node of the HSM cluster
     officer             the tenant's administrator of the cluster, who holds the tenant's CA key
@@ -17,7 +17,7 @@ The terms of this package, of `node/hsm_protocol/` and of `cluster/wire/hsm*.py`
 
 The layers, highest first (`.importlinter` has the contracts):
 
-    officer/                    the officer's side
+    daemon, monitoring/         the process and its monitoring port
     run, server, commands       the member's server
     kmip/, custody/, applications/, users, keys, membership
                                 its request handlers; `custody/` also has formats that both sides use

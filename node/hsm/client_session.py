@@ -26,7 +26,6 @@ class ClientSession:
     """The client's certificate, in DER."""
     password: PasswordHash | None = None
     """The password that this client logged in with as a crypto user, or has set since."""
-    supports_device_keys: bool = False
 
     @property
     def is_application(self) -> bool:

@@ -72,6 +72,7 @@ from keycluster.cluster.wire.hsm_officer import (
     WrapMaskingKey,
 )
 from keycluster.cluster.wire.hsm_rotation import BeginRotation, KeepSuspendedKeys, ReadRotation, SettleSetAsideKeys
+from keycluster.node.common.hsm_protocol.facts import RecordRefused, has_key
 from keycluster.node.hsm.applications.commands import ApplicationCommands, subject_of
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.custody.commands import CustodyCommands
@@ -88,7 +89,6 @@ from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.tenant import KMIP_CLIENT, certified_name
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm.users import Users
-from keycluster.node.hsm_protocol.facts import RecordRefused, has_key
 
 BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
@@ -228,7 +228,6 @@ class CommandHandler:
                 self._applications.check(client, kind)
         elif client.role is HsmRole.USER:
             self._users.check(client)
-            self._device_keys.check_region(supports_device_keys=client.supports_device_keys)
 
         if kind.roles and client.role not in kind.roles:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, f"{kind.__name__} requires a login, or a different role")
@@ -347,8 +346,6 @@ class CommandHandler:
     async def _log_in(self, client: ClientSession, request: LogIn, _request_id: bytes) -> HsmMessage:
         if client.role in (HsmRole.OFFICER, HsmRole.MEMBER) or client.name.startswith((KMIP_CLIENT, CRYPTO_USER)):
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "only a region's certificate can log in as this kind of user")
-        self._device_keys.check_region(supports_device_keys=request.supports_device_keys)
-        client.supports_device_keys = request.supports_device_keys
         await self._users.log_in(client, request)
         me = self._members.me
         return Session(HSM_LINK_VERSION, me.cluster_id, me.node, me.az, HsmRole.USER)

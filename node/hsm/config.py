@@ -1,4 +1,4 @@
-"""An HSM node's configuration: one TOML file, read as strictly as a KMS node's (`node/config.py`).
+"""An HSM node's configuration: one TOML file, read as strictly as a KMS node's (`node/kms/config.py`).
 
 node = "hsm-a"
 az = "a"
@@ -31,9 +31,8 @@ from msgspec import UNSET, Struct, UnsetType
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER
-from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.settings.device import DeviceConfig, DeviceTable, checked_device, device_table
-from keycluster.node.settings.listeners import (
+from keycluster.node.common.settings.device import DeviceConfig, DeviceTable, checked_device, device_table
+from keycluster.node.common.settings.listeners import (
     METRICS_CONNECTIONS_MAX,
     ListenerConfig,
     ListenerTable,
@@ -43,17 +42,19 @@ from keycluster.node.settings.listeners import (
     listener_table,
     metrics_table,
 )
-from keycluster.node.settings.retention import KEEP_DAYS_DEFAULT, KEEP_DAYS_MAX
-from keycluster.node.settings.seals import VARIABLE, SealConfig, SealTable, checked_seal, seal_tables
-from keycluster.node.settings.toml_file import (
+from keycluster.node.common.settings.retention import KEEP_DAYS_DEFAULT, KEEP_DAYS_MAX
+from keycluster.node.common.settings.seals import VARIABLE, SealConfig, SealTable, checked_seal, seal_tables
+from keycluster.node.common.settings.toml_file import (
     ConfigError,
+    convert_table,
     load_toml,
     read_toml,
     refuse_unknown_names,
     toml_table,
     write_toml,
 )
-from keycluster.node.settings.values import NAME, NAME_TEXT, check_name, checked_path, one_of
+from keycluster.node.common.settings.values import NAME, NAME_TEXT, check_name, checked_path, one_of
+from keycluster.node.hsm.token.interface import TokenKind
 
 LINK_CONNECTIONS_MAX: Final = 1_024
 KMIP_PORT: Final = 5696
@@ -106,6 +107,11 @@ class HsmConfig:
     cut_off_seconds: int = 0
     """Maximum time that this node serves while it is cut off from the other members. 0 means no limit."""
     device: DeviceConfig | None = None
+
+    @property
+    def listeners(self) -> dict[str, ListenerConfig]:
+        """The listeners for members and clients, by the name of their table."""
+        return {"link": self.link} | ({} if self.kmip is None else {"kmip": self.kmip})
 
 
 class _Token(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -195,11 +201,7 @@ def parse_hsm_config(content: bytes, *, folder: Path) -> HsmConfig:
 def hsm_config_of(table: dict[str, Any], *, folder: Path) -> HsmConfig:
     """Validates a parsed TOML table. Raises `ConfigError`, whose message doesn't name the file."""
     refuse_unknown_names(table, HSM_TABLES)
-    try:
-        file = msgspec.convert(table, _File)
-    except msgspec.ValidationError as error:
-        raise ConfigError(str(error).replace("`$.", "`")) from None
-    return _checked(file, folder)
+    return _checked(convert_table(table, _File), folder)
 
 
 def write_hsm_config(config: HsmConfig) -> str:

@@ -8,7 +8,7 @@ oracle.
 """
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.wire.hsm import SEALED_OVERHEAD_BYTES
@@ -33,6 +33,7 @@ class Output(NamedTuple):
     material: bytes
     """The name of the material that has produced the content."""
 
+    @override
     def __repr__(self) -> str:
         return f"Output({len(self.content)} bytes)"
 

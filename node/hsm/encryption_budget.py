@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.cluster.wire.hsm_officer import EncryptionsShared, ShareEncryptions
+from keycluster.node.common.hsm_protocol.facts import material_name
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.record_store import LocalKeyState
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm_protocol.facts import material_name
 
 BLOCK: Final = 65_536
 ASK_AGAIN_S: Final = 10.0

@@ -25,6 +25,13 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
 from keycluster.cluster.wire.hsm_officer import DescribeKeys, KeyDescribed, KeysDescribed
+from keycluster.node.common.hsm_protocol.facts import (
+    KMIP_KEY,
+    content_of,
+    device_key_of,
+    device_serial,
+    masking_generation,
+)
 from keycluster.node.hsm.double_encryption import DoubleEncryption, Output, PlannedUse, is_ciphertext_of
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
 from keycluster.node.hsm.fresh_material import HELD, is_original, precedence, released
@@ -42,7 +49,6 @@ from keycluster.node.hsm.token.interface import (
     TokenFull,
     Use,
 )
-from keycluster.node.hsm_protocol.facts import KMIP_KEY, content_of, device_key_of, device_serial, masking_generation
 
 _CODES: Final = {
     KeyMissing: HsmCode.KEY_NOT_FOUND,

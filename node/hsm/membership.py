@@ -44,6 +44,16 @@ from keycluster.cluster.wire.hsm_officer import (
     Taken,
     UserStatus,
 )
+from keycluster.node.common.hsm_protocol.facts import (
+    ACCESS_KINDS,
+    content_of,
+    is_kmip_object,
+    is_news,
+    is_restriction,
+    is_suspension,
+    without_key,
+)
+from keycluster.node.common.storage.store_upkeep import StoreUpkeep
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.counts import ObjectCounts
@@ -57,16 +67,6 @@ from keycluster.node.hsm.state.retired_cas import check_issuer
 from keycluster.node.hsm.state.rotation_attempts import RotationAttempts
 from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT, undecided_updates
 from keycluster.node.hsm.token.interface import Token
-from keycluster.node.hsm_protocol.facts import (
-    ACCESS_KINDS,
-    content_of,
-    is_kmip_object,
-    is_news,
-    is_restriction,
-    is_suspension,
-    without_key,
-)
-from keycluster.node.storage.store_upkeep import StoreUpkeep
 
 LACKS_MASKING_KEYS: Final = "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"
 FACT_OVERHEAD_BYTES: Final = 512

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from keycluster.cluster.environment import Entropy, Helpers
 from keycluster.cluster.wire.hsm import PASSWORD_CHARS_MAX, PASSWORD_CHARS_MIN, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import PasswordHash
-from keycluster.node.seals.sealing import ARGON2_ITERATIONS, ARGON2_LANES, ARGON2_LOCK, ARGON2_MEMORY_KIB
+from keycluster.node.common.seals.sealing import ARGON2_ITERATIONS, ARGON2_LANES, ARGON2_LOCK, ARGON2_MEMORY_KIB
 
 SALT_BYTES: Final = 16
 HASH_BYTES: Final = 32

@@ -19,7 +19,12 @@ from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmRefusal
-from keycluster.node.concurrency.actors import ActorSpec, OnFailure, Supervisor
+from keycluster.node.common.concurrency.actors import ActorSpec, OnFailure, Supervisor
+from keycluster.node.common.hsm_protocol.facts import RecordSigner
+from keycluster.node.common.identity.pki import public_key_of
+from keycluster.node.common.settings.listeners import ListenerConfig
+from keycluster.node.common.storage.retention_rule import RetentionRule
+from keycluster.node.common.storage.store_upkeep import StoreUpkeep
 from keycluster.node.hsm.applications.commands import ApplicationCommands
 from keycluster.node.hsm.applications.crypto_users import CryptoUsers
 from keycluster.node.hsm.applications.keys import ApplicationKeys
@@ -56,11 +61,6 @@ from keycluster.node.hsm.token.device.client import Device
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users
-from keycluster.node.hsm_protocol.facts import RecordSigner
-from keycluster.node.identity.pki import public_key_of
-from keycluster.node.settings.listeners import ListenerConfig
-from keycluster.node.storage.retention_rule import RetentionRule
-from keycluster.node.storage.store_upkeep import StoreUpkeep
 
 FATAL: Final = (StoreError, InvariantBroken, TokenError)
 """Exceptions that stop the node if any component raises them. Token failures during requests become error responses."""
@@ -172,9 +172,7 @@ class HsmNode:
             uses_per_second=config.uses_per_second,
         )
         custody = CustodyCommands(self.sharing, self.others, self.backups, clock=clock, entropy=entropy)
-        self.device_keys = DeviceKeys(
-            self.sharing, self.others, snapshots.fresh, users=self.users, device=self.device, entropy=entropy
-        )
+        self.device_keys = DeviceKeys(self.sharing, self.others, snapshots.fresh, device=self.device, entropy=entropy)
         self.commands = CommandHandler(
             members=members,
             users=self.users,

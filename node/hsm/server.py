@@ -42,9 +42,9 @@ from keycluster.cluster.wire.hsm import (
 )
 from keycluster.cluster.wire.hsm_applications import UseKey
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
+from keycluster.node.common.hsm_protocol.facts import KMIP_KEY
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.commands import CommandHandler
-from keycluster.node.hsm_protocol.facts import KMIP_KEY
 
 LOG_IN_S_MAX: Final = 10.0
 SEND_S_MAX: Final = 5.0

@@ -15,7 +15,7 @@ import json
 from base64 import b64decode, b64encode
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 import msgspec
 from cryptography import x509
@@ -27,10 +27,10 @@ from keycluster.cluster.types import NodeId, WallTime
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact
 from keycluster.cluster.wire.hsm_rotation import Rotation
 from keycluster.host.text import read_text
-from keycluster.node.hsm_protocol.ca_chain import CaChain
-from keycluster.node.hsm_protocol.facts import RecordSigner, content_of
-from keycluster.node.hsm_protocol.link_client import HsmMember
-from keycluster.node.identity.pki import (
+from keycluster.node.common.hsm_protocol.ca_chain import CaChain
+from keycluster.node.common.hsm_protocol.facts import RecordSigner, content_of
+from keycluster.node.common.hsm_protocol.link_client import HsmMember
+from keycluster.node.common.identity.pki import (
     Authority,
     AuthorityName,
     issue_certificate,
@@ -39,7 +39,7 @@ from keycluster.node.identity.pki import (
     public_key_of_private,
     to_pem,
 )
-from keycluster.node.seals.sealing import (
+from keycluster.node.common.seals.sealing import (
     SealedFileUnreadable,
     SealError,
     new_passphrase_seal,
@@ -102,6 +102,7 @@ class ProposedRotation(Struct, frozen=True, array_like=True):
     def attempts(self) -> tuple[ProposedRotation, ...]:
         return (*self.earlier, msgspec.structs.replace(self, earlier=()))
 
+    @override
     def __repr__(self) -> str:
         return f"ProposedRotation({self.record!r})"
 

@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, override
 
 import msgspec
 import trio
@@ -27,6 +27,7 @@ from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, HsmRole, LogIn, Spread
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, PasswordHash, UserFact
 from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus, WhoIsLoggedIn
+from keycluster.node.common.hsm_protocol.facts import content_of
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.passwords import Passwords
 from keycluster.node.hsm.state.expiries import effective_expiry_s
@@ -34,7 +35,6 @@ from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.user_records import NO_EPOCH, account_permission, password_permission, stored_user
 from keycluster.node.hsm.tenant import KMIP_CLIENT
-from keycluster.node.hsm_protocol.facts import content_of
 
 FAILURES_MAX: Final = 5
 WAITING_MAX: Final = 64
@@ -310,6 +310,7 @@ class Users(PasswordLogins[UserFact]):
         fact = self._sharing.store.get(FactKind.USER, name.encode())
         return fact is not None and content_of(fact, UserFact).is_deleted
 
+    @override
     def check(self, client: ClientSession) -> None:
         user = self.find(client.user)
         if user is None or user.epoch != client.epoch:
@@ -372,6 +373,7 @@ class Users(PasswordLogins[UserFact]):
             base = self._snapshot(name)
             return await self._change_as_officer(base, UserFact(new, self._next_epoch(base)))
 
+    @override
     async def delete(self, name: str, *, check: Callable[[], None] = lambda: None) -> Spread:
         """Deletes an HSM user, or blocks a KMIP client.
 

@@ -7,7 +7,7 @@ import os
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -64,7 +64,7 @@ def measure_audit(*, seconds: float, rounds: int, tell: Callable[[str], None]) -
         region(Path(folder, "with"), nodes=1) as recorded,
         region(Path(folder, "without"), nodes=1, module=UNRECORDED) as free,
     ):
-        keys = {one: trio.run(_new_key, one) for one in (recorded, free)}
+        keys = {one: trio.run(one.new_key) for one in (recorded, free)}
         rows = []
         for what, aim, measure in _loads(seconds / TURNS):
             tell(f"audit records, {what}")
@@ -124,11 +124,6 @@ def _loads(seconds: float) -> Iterator[tuple[str, float, Drive]]:
     yield "AWS API, 16 connections", 0.75, aws
 
 
-async def _new_key(one: Region) -> str:
-    async with KeyClient.from_endpoints(one.endpoints_file) as client:
-        return (await client.create_key()).key_metadata.key_id
-
-
 async def _until_delivered(one: Region) -> None:
     """Waits until the previous load's audit files are delivered. Another process packs them, which would slow the next
     load."""
@@ -139,23 +134,27 @@ async def _until_delivered(one: Region) -> None:
                 await trio.sleep(0.2)
 
 
-async def _client_rate(one: Region, key_id: str, seconds: float) -> float:
+async def call_rate(call: Callable[[], Awaitable[object]], tasks: int, seconds: float) -> float:
+    """Returns the calls per second that `tasks` concurrent loops complete."""
     count = 0
 
+    async def again_and_again() -> None:
+        nonlocal count
+        while True:
+            await call()
+            count += 1
+
+    began = trio.current_time()
+    with trio.move_on_after(seconds):
+        async with trio.open_nursery() as nursery:
+            for _ in range(tasks):
+                nursery.start_soon(again_and_again)
+    return count / (trio.current_time() - began)
+
+
+async def _client_rate(one: Region, key_id: str, seconds: float) -> float:
     async with KeyClient.from_endpoints(one.endpoints_file) as client:
-
-        async def again_and_again() -> None:
-            nonlocal count
-            while True:
-                await client.encrypt(key_id=key_id, plaintext=PLAINTEXT)
-                count += 1
-
-        began = trio.current_time()
-        with trio.move_on_after(seconds):
-            async with trio.open_nursery() as nursery:
-                for _ in range(CALLS):
-                    nursery.start_soon(again_and_again)
-        return count / (trio.current_time() - began)
+        return await call_rate(lambda: client.encrypt(key_id=key_id, plaintext=PLAINTEXT), CALLS, seconds)
 
 
 async def _answer_ms(one: Region, key_id: str, rate: float, seconds: float) -> float:

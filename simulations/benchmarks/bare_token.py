@@ -15,6 +15,10 @@ from typing import Final
 
 import trio
 
+from keycluster.node.common.pkcs11.module import Module
+from keycluster.node.common.pkcs11.token_files import TokenFiles
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.system.environment import real_environment
 from keycluster.node.hsm.config import load_hsm_config
 from keycluster.node.hsm.state.secrets import open_hsm_secrets
 from keycluster.node.hsm.token.interface import NONCE_BYTES, Use
@@ -22,10 +26,6 @@ from keycluster.node.hsm.token.pkcs11.messages import Open
 from keycluster.node.hsm.token.pkcs11.objects import OpenToken
 from keycluster.node.hsm.token.pkcs11.templates import NEW_TENANT_KEY
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets
-from keycluster.node.pkcs11.module import Module
-from keycluster.node.pkcs11.token_files import TokenFiles
-from keycluster.node.seals.source import open_seal
-from keycluster.node.system.environment import real_environment
 from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
 
 IN_FLIGHT: Final = 16

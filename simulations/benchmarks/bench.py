@@ -17,7 +17,7 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.simulations.benchmarks import client_yardstick
-from keycluster.simulations.benchmarks.audit_bench import measure_audit
+from keycluster.simulations.benchmarks.audit_bench import call_rate, measure_audit
 from keycluster.simulations.benchmarks.light import Load, connect, count_frame_replies, count_http_responses, drive
 from keycluster.simulations.benchmarks.policy_bench import measure_policies
 from keycluster.simulations.benchmarks.processes import BareServers, Region, bare_servers, region, resident_mib
@@ -89,7 +89,7 @@ def run_bench(options: BenchOptions, tell: Tell) -> dict[str, Any]:
 def _apis(one: Region, options: BenchOptions, tell: Tell) -> Iterator[Row]:
     endpoints, node = one.endpoints(), one.first_node()
     access_key_id, secret = endpoints["access_key_id"], endpoints["secret_access_key"]
-    key_id = trio.run(_new_key, one)
+    key_id = trio.run(one.new_key)
     with bare_servers(signing_key=signing_key(secret, today())) as bare:
         for operation in ("Encrypt", "GenerateDataKey"):
             for shape in SHAPES:
@@ -170,35 +170,13 @@ def _client(options: BenchOptions) -> Row:
     )
 
 
-async def _new_key(one: Region) -> str:
-    async with KeyClient.from_endpoints(one.endpoints_file) as client:
-        return (await client.create_key()).key_metadata.key_id
-
-
 async def _create_keys(three: Region, options: BenchOptions) -> list[Row]:
     rows = []
     async with KeyClient.from_endpoints(three.endpoints_file) as client:
         for tasks in (1, 64):
-            rate = await _rate(client.create_key, tasks, options.seconds * 2)
+            rate = await call_rate(client.create_key, tasks, options.seconds * 2)
             rows.append(Row(f"CreateKey, three nodes, {tasks} at once", None, rate, None, None))
     return rows
-
-
-async def _rate(call: Callable[[], Any], tasks: int, seconds: float) -> float:
-    count = 0
-
-    async def again_and_again() -> None:
-        nonlocal count
-        while True:
-            await call()
-            count += 1
-
-    began = trio.current_time()
-    with trio.move_on_after(seconds):
-        async with trio.open_nursery() as nursery:
-            for _ in range(tasks):
-                nursery.start_soon(again_and_again)
-    return count / (trio.current_time() - began)
 
 
 async def _with_keys(three: Region, wanted: int, options: BenchOptions, tell: Tell) -> dict[str, Any]:
@@ -211,8 +189,10 @@ async def _with_keys(three: Region, wanted: int, options: BenchOptions, tell: Te
     async with KeyClient.from_endpoints(three.endpoints_file) as client:
         await use_each(client, keys)
         chosen = cycle(keys)
-        describe = await _rate(lambda: client.describe_key(key_id=next(chosen)), 64, options.seconds)
-        encrypt = await _rate(lambda: client.encrypt(key_id=next(chosen), plaintext=b"x" * 1024), 64, options.seconds)
+        describe = await call_rate(lambda: client.describe_key(key_id=next(chosen)), 64, options.seconds)
+        encrypt = await call_rate(
+            lambda: client.encrypt(key_id=next(chosen), plaintext=b"x" * 1024), 64, options.seconds
+        )
     return {
         "keys": len(keys),
         "resident_mib": round(resident_mib(three.first_node()["pid"]), 1),

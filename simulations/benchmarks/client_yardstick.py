@@ -46,9 +46,9 @@ from keycluster.cluster.wire.frames import (
     session_key,
 )
 from keycluster.cluster.wire.operations import EncryptRequest, EncryptResponse
-from keycluster.node.identity import pki
-from keycluster.node.system.environment import RealClock, RealEntropy
-from keycluster.node.system.network import RealNetwork
+from keycluster.node.common.identity import pki
+from keycluster.node.common.system.environment import RealClock, RealEntropy
+from keycluster.node.common.system.network import RealNetwork
 from keycluster.simulations.benchmarks import bare_native
 
 REGION, NODE = "us-east-1", NodeId("bare")

@@ -1,4 +1,7 @@
-"""`keycluster test bench --peers`: times whole commands, beside Vault's command line and beside age."""
+"""`keycluster test bench --peers`: times whole commands, beside Vault's command line, age and the AWS Encryption SDK.
+
+age doesn't sign, so it is the peer for unsigned files, and the SDK for signed ones.
+"""
 
 import os
 import resource
@@ -10,17 +13,21 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
 from keycluster import SyncKeyClient
-from keycluster.simulations.benchmarks.processes import region
+from keycluster.simulations.benchmarks.processes import Region, region
 from keycluster.simulations.benchmarks.servers import ServerFailed
 from keycluster.simulations.benchmarks.vault import NAME, vault_cluster
 
 AGE_INSTALL: Final = "apt install age"
+SDK: Final = "AWS Encryption SDK"
+SDK_INSTALL: Final = "pip install aws-encryption-sdk"
 FILE_BYTES: Final = {"1 KiB": 1 << 10, "1 GiB": 1 << 30}
 KEYCLUSTER: Final = (sys.executable, "-m", "keycluster")
+_SDK_PROGRAM: Final = (sys.executable, "-m", "keycluster.simulations.benchmarks.encryption_sdk_peer")
 _PART_BYTES: Final = 1 << 20
 
 type _Words = Sequence[str | Path]
@@ -56,18 +63,32 @@ class _Job:
     """Ours and the peer's. They are deleted before each run, so that none pays for the previous one."""
 
 
+@dataclass(frozen=True, slots=True)
+class _FilePeer:
+    name: str
+    suite: str
+    """Keycluster's suite that does the same work."""
+    encrypt: Callable[[Path, Path], _Words]
+    decrypt: Callable[[Path, Path], _Words]
+
+
+def has_sdk() -> bool:
+    return find_spec("aws_encryption_sdk") is not None
+
+
 def find_age() -> str | None:
     return shutil.which("age")
 
 
 def compare_commands(
-    *, vault: str | None, age: str | None, rounds: int, tell: Callable[[str], None]
+    *, vault: str | None, age: str | None, sdk: bool, rounds: int, tell: Callable[[str], None]
 ) -> list[CommandComparison]:
-    """Runs the jobs of those peers whose programs are given. Raises `ServerFailed`."""
+    """Runs the jobs of those peers that are given. Raises `ServerFailed`."""
     with tempfile.TemporaryDirectory(prefix="keycluster-bench-") as name, region(Path(name, "region"), nodes=1) as ours:
         folder = Path(name)
         with SyncKeyClient.from_endpoints(ours.endpoints_file) as client:
-            key = client.create_key().key_metadata.key_id
+            created = client.create_key().key_metadata
+        key = created.key_id
         variables = {"HOME": name, "KEYCLUSTER_ENDPOINTS": str(ours.endpoints_file)}
         rows = []
         if vault is not None:
@@ -76,7 +97,10 @@ def compare_commands(
                 access = {"VAULT_ADDR": f"https://{node.address}", "VAULT_TOKEN": node.token, "VAULT_SKIP_VERIFY": "1"}
                 rows += [_compare(job, variables | access, rounds, tell) for job in _vault_jobs(vault, key)]
         if age is not None:
-            rows += [_compare(job, variables, rounds, tell) for job in _age_jobs(age, key, folder)]
+            rows += [_compare(job, variables, rounds, tell) for job in _file_jobs(_age_peer(age, folder), key, folder)]
+        if sdk:
+            jobs = _file_jobs(_sdk_peer(str(created.arn)), key, folder)
+            rows += [_compare(job, variables | _aws_variables(ours), rounds, tell) for job in jobs]
         return rows
 
 
@@ -87,28 +111,57 @@ def _vault_jobs(vault: str, key: str) -> Iterator[_Job]:
     yield _Job("status", ["status"], NAME, [vault, "status"])
 
 
-def _age_jobs(age: str, key: str, folder: Path) -> Iterator[_Job]:
-    identity, plain, ours, theirs, opened = (folder / name for name in ("identity", "plain", "ours", "theirs", "out"))
-    _run([Path(age).with_name("age-keygen"), "-o", identity], {})
-    for label, size in FILE_BYTES.items():
+def _age_peer(age: str, folder: Path) -> _FilePeer:
+    _run([Path(age).with_name("age-keygen"), "-o", identity := folder / "identity"], {})
+    return _FilePeer(
+        "age",
+        "unsigned",
+        encrypt=lambda source, sink: [age, "-e", "-i", identity, "-o", sink, source],
+        decrypt=lambda source, sink: [age, "-d", "-i", identity, "-o", sink, source],
+    )
+
+
+def _sdk_peer(key_arn: str) -> _FilePeer:
+    return _FilePeer(
+        SDK,
+        "signed",
+        encrypt=lambda source, sink: [*_SDK_PROGRAM, "encrypt", key_arn, source, sink],
+        decrypt=lambda source, sink: [*_SDK_PROGRAM, "decrypt", key_arn, source, sink],
+    )
+
+
+def _aws_variables(running: Region) -> dict[str, str]:
+    endpoints = running.endpoints()
+    return {
+        "AWS_ACCESS_KEY_ID": endpoints["access_key_id"],
+        "AWS_SECRET_ACCESS_KEY": endpoints["secret_access_key"],
+        "AWS_ENDPOINT_URL": running.first_node()["aws"],
+        "AWS_EC2_METADATA_DISABLED": "true",
+    }
+
+
+def _file_jobs(peer: _FilePeer, key: str, folder: Path) -> Iterator[_Job]:
+    files = plain, ours, theirs, opened = [folder / name for name in ("plain", "ours", "theirs", "out")]
+    for size_name, size in FILE_BYTES.items():
         if shutil.disk_usage(folder).free < 5 * size:
-            raise ServerFailed(f"files of {label} need five times that space in {folder.parent}: set TMPDIR")
+            raise ServerFailed(f"files of {size_name} need five times that space in {folder.parent}: set TMPDIR")
         part = os.urandom(min(size, _PART_BYTES))
         with plain.open("wb") as file:
             file.writelines(part for _ in range(size // len(part)))
-        encrypt: _Words = ["data", "encrypt-file", "--key", key, plain, ours]
-        yield _Job(
-            f"encrypt-file, {label}", encrypt, "age", [age, "-e", "-i", identity, "-o", theirs, plain], (ours, theirs)
-        )
-        decrypt: _Words = [age, "-d", "-i", identity, "-o", opened, theirs]
-        yield _Job(f"decrypt-file, {label}", ["data", "decrypt-file", ours, opened], "age", decrypt, (opened, opened))
+        label = f"{peer.suite}, {size_name}"
+        encrypt: _Words = ["data", "encrypt-file", "--key", key, "--suite", peer.suite, plain, ours]
+        yield _Job(f"encrypt-file, {label}", encrypt, peer.name, peer.encrypt(plain, theirs), (ours, theirs))
+        decrypt: _Words = ["data", "decrypt-file", ours, opened]
+        yield _Job(f"decrypt-file, {label}", decrypt, peer.name, peer.decrypt(theirs, opened), (opened, opened))
+        for path in files:
+            path.unlink()
 
 
 def _compare(job: _Job, variables: Mapping[str, str], rounds: int, tell: Callable[[str], None]) -> CommandComparison:
     def cost(side: int, command: _Words) -> Cost:
         if job.outputs:
             job.outputs[side].unlink(missing_ok=True)
-            os.sync()  # age leaves its output to the kernel, which would write it during the next run.
+            os.sync()  # A peer leaves its output to the kernel, which would write it during the next run.
         return _run(command, variables)
 
     tell(job.name)

@@ -16,8 +16,10 @@ MESSAGE: Final = PLAINTEXT[:32]
 KEY_PAIRS: Final = {
     "P-256": ("ECC_NIST_P256", "ECDSA_SHA_256", "ecdsa-p256", "sha2-256"),
     "P-384": ("ECC_NIST_P384", "ECDSA_SHA_384", "ecdsa-p384", "sha2-384"),
+    "P-521": ("ECC_NIST_P521", "ECDSA_SHA_512", "ecdsa-p521", "sha2-512"),
     "Ed25519": ("ECC_NIST_EDWARDS25519", "ED25519_SHA_512", "ed25519", "sha2-256"),
     "RSA-2048": ("RSA_2048", "RSASSA_PSS_SHA_256", "rsa-2048", "sha2-256"),
+    "RSA-3072": ("RSA_3072", "RSASSA_PSS_SHA_256", "rsa-3072", "sha2-256"),
     "RSA-4096": ("RSA_4096", "RSASSA_PSS_SHA_256", "rsa-4096", "sha2-256"),
 }
 """Keycluster's key spec and algorithm, and Vault's key type and hash, which Ed25519 ignores."""

@@ -18,12 +18,12 @@ import trio
 from keycluster import KeyClient
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.types import NodeId
-from keycluster.node.config import DEV_SETTINGS
-from keycluster.node.identity import pki
-from keycluster.node.identity.access_keys import generate_access_key
-from keycluster.node.pkcs11 import softhsm
-from keycluster.node.system.environment import RealClock, RealEntropy, real_environment
-from keycluster.node.system.network import RealNetwork
+from keycluster.node.common.identity import pki
+from keycluster.node.common.pkcs11 import softhsm
+from keycluster.node.common.system.environment import RealClock, RealEntropy, real_environment
+from keycluster.node.common.system.network import RealNetwork
+from keycluster.node.kms.config import DEV_SETTINGS
+from keycluster.node.kms.upkeep.identity.access_keys import generate_access_key
 from keycluster.simulations.benchmarks import bare_native
 from keycluster.simulations.benchmarks.bare_aws import BareAwsServer
 
@@ -114,6 +114,10 @@ class Region:
     @property
     def endpoints_file(self) -> Path:
         return self.folder / "endpoints.json"
+
+    async def new_key(self) -> str:
+        async with KeyClient.from_endpoints(self.endpoints_file) as client:
+            return (await client.create_key()).key_metadata.key_id
 
     def start(self) -> float:
         """Starts the region. Returns the seconds until every node serves."""

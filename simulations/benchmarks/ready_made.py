@@ -29,7 +29,7 @@ from keycluster.cluster.wire.frames import (
     session_key,
 )
 from keycluster.cluster.wire.operations import EncryptRequest, GenerateDataKeyRequest
-from keycluster.node.api.sigv4 import SERVICE, derive_signing_key
+from keycluster.node.kms.serving.api.sigv4 import SERVICE, derive_signing_key
 from keycluster.simulations.benchmarks.light import connect
 from keycluster.simulations.benchmarks.processes import REGION
 from keycluster.simulations.workload.aws_http import encode_request, signed_headers

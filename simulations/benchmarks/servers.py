@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from keycluster.client.credentials import Credentials
-from keycluster.node.system.resources import usable_cores
+from keycluster.node.common.system.resources import usable_cores
 from keycluster.simulations.benchmarks.http_load import HttpLoad, call, client_tls, send_for
 from keycluster.simulations.benchmarks.light import connect
 from keycluster.simulations.benchmarks.processes import HOST, REGION, START_S_MAX, Region, processor_seconds, region

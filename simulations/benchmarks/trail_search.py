@@ -21,16 +21,16 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.types import SECOND
-from keycluster.node.audit import packing
-from keycluster.node.audit.frames import encode_frame
-from keycluster.node.audit.packing import ChainHead
-from keycluster.node.audit.record import AuditRecord, RequestOrigin
-from keycluster.node.audit_tools.reading.files import TrailFile, list_files
-from keycluster.node.audit_tools.reading.lifecycles import Month
-from keycluster.node.audit_tools.reading.query import Query
-from keycluster.node.audit_tools.reading.query import search as search_trail
-from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.reading.usage import BilledTrail, count_usage
+from keycluster.node.kms.audit import packing
+from keycluster.node.kms.audit.frames import encode_frame
+from keycluster.node.kms.audit.packing import ChainHead
+from keycluster.node.kms.audit.record import AuditRecord, RequestOrigin
+from keycluster.trail.reading.files import TrailFile, list_files
+from keycluster.trail.reading.lifecycles import Month
+from keycluster.trail.reading.query import Query
+from keycluster.trail.reading.query import search as search_trail
+from keycluster.trail.reading.sources import DirectorySource
+from keycluster.trail.reading.usage import BilledTrail, count_usage
 
 ACCOUNT: Final = "111122223333"
 REGION: Final = "us-east-1"

@@ -5,8 +5,8 @@ python -m keycluster.simulations.benchmarks.unrecorded dev --dir DIR --nodes 1
 
 import runpy
 
-from keycluster.node.audit.gate import Gate, Leave, Released
-from keycluster.node.audit.record import RequestOrigin
+from keycluster.node.kms.audit.gate import Gate, Leave, Released
+from keycluster.node.kms.audit.record import RequestOrigin
 
 
 def _pass_out(

@@ -13,7 +13,7 @@ import msgspec
 from cryptography.hazmat.primitives import serialization
 
 from keycluster.cluster.environment import TlsIdentity
-from keycluster.node.identity.pki import to_pem
+from keycluster.node.common.identity.pki import to_pem
 from keycluster.simulations.benchmarks.http_load import client_tls
 from keycluster.simulations.benchmarks.processes import HOST, START_S_MAX, new_tls_identity
 from keycluster.simulations.benchmarks.servers import Server, ServerFailed, free_port, listening
@@ -22,7 +22,7 @@ NAME: Final = "Vault"
 INSTALL: Final = "micromamba install -c conda-forge vault"
 POLICY: Final = "\n".join(
     f'path "{path}" {{ capabilities = ["create", "read", "update"] }}'
-    for path in ("transit/*", "auth/token/create", "sys/policies/acl/own")
+    for path in ("transit/*", "pki/*", "auth/token/create", "auth/cert/certs/*", "sys/policies/acl/own")
 )
 
 
@@ -48,7 +48,7 @@ def find_vault() -> str | None:
 
 @contextmanager
 def vault_cluster(program: str, folder: Path, *, nodes: int) -> Iterator[list[Vault]]:
-    """Runs unsealed voters with the transit engine. Raises `ServerFailed`."""
+    """Runs unsealed voters with the transit and PKI engines, and logins by certificate. Raises `ServerFailed`."""
     identity, authority = new_tls_identity()
     with ExitStack() as stack:
         first, *others = (stack.enter_context(_sealed_node(program, folder / f"n{n}", identity)) for n in range(nodes))
@@ -56,6 +56,8 @@ def vault_cluster(program: str, folder: Path, *, nodes: int) -> Iterator[list[Va
         first.post("sys/unseal", key=secrets["keys"][0])
         root = replace(first, token=secrets["root_token"])
         _retry(lambda: root.post("sys/mounts/transit", type="transit"))  # The node must elect itself first.
+        root.post("sys/mounts/pki", type="pki")
+        root.post("sys/auth/cert", type="cert")
         root.post("sys/audit/file", type="file", options={"file_path": str(folder / "audit.log")})
         root.post("sys/policies/acl/bench", policy=POLICY)
         for other in others:

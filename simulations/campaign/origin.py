@@ -14,15 +14,13 @@ from typing import Final
 import apsw
 
 import keycluster
-from keycluster.node.system.commit import run_git
+from keycluster.node.common.system.commit import run_git
 
-LAYERS: Final = ("client", "cluster", "node", "simulations")
+LAYERS: Final = ("client", "cluster", "host", "node", "officer", "simulations", "trail")
 """The packages whose code determines a run."""
 
 PACKAGES: Final = ("apsw", "msgpack", "msgspec", "trio", "cryptography")
 """Packages whose versions may change a trace, through their encodings or their order of operations."""
-
-GIT_S = 10.0  # The timeout for one git command, since a file system may hang.
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,9 +23,9 @@ import msgspec
 from keycluster.client.errors import NodeNotTrusted, NodesUnreachable, RequestTooLarge
 from keycluster.cluster.wire.errors import KmsError, ThrottlingException
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.audit.spool import FAILED_TEXT, HUNG_TEXT
-from keycluster.node.audit.spool_capacity import DISK_FULL_TEXT
-from keycluster.node.consensus.disk_space import NO_ROOM_TEXT
+from keycluster.node.kms.audit.spool import FAILED_TEXT, HUNG_TEXT
+from keycluster.node.kms.audit.spool_capacity import DISK_FULL_TEXT
+from keycluster.node.kms.upkeep.consensus.disk_space import NO_ROOM_TEXT
 
 type Members = dict[str, Any]
 """The fields of a request or response, under AWS's names. Values are strings, numbers, bytes, lists and nested

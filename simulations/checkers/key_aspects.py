@@ -13,7 +13,7 @@ impossible order of writes to two aspects if the state doesn't reveal it.
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, override
 
 from keycluster.simulations.checkers.history import Call, Members, OutcomeKind, ok
 from keycluster.simulations.checkers.key_model import (
@@ -144,6 +144,7 @@ _READS: Final[dict[str, Callable[[Members, Members], dict[str, Any]]]] = {
 class KeyAspectAlone(KeyAspect):
     """A model of one aspect without the key state. A key either doesn't exist, or exists and allows every operation."""
 
+    @override
     def step(self, state: Key, call: Call) -> Key | None:
         if call.is_ok and call.operation == "DescribeKey" and state.state != ABSENT_STATE:
             shown = call.value["KeyMetadata"]["KeyState"]

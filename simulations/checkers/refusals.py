@@ -46,7 +46,9 @@ _OF_ROTATIONS: Final = frozenset({"UnsupportedOperationException"})
 
 def check_refusals(history: History) -> list[Failure]:
     """Reports error responses that nothing explains. All requests in the history must be well-formed."""
-    in_stores, ending = stores_of_keys(history.calls).keys(), sessions_that_leaps_may_end(history.calls)
+    in_stores, ending = set(stores_of_keys(history.calls)), sessions_that_leaps_may_end(history.calls)
+    # A failed call by an alias doesn't say which key the alias named.
+    in_stores |= {call.arguments["AliasName"] for call in history.calls if key_named(call, "TargetKeyId") in in_stores}
     meanings: dict[str, list[Call]] = {}
     for call in history.calls:
         if call.request_id is not None:

@@ -12,7 +12,7 @@ import traceback
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, override
 
 from keycluster.cluster import marks
 from keycluster.cluster.consensus.replica import StateDiverged
@@ -106,6 +106,7 @@ class CoreRun(ServedWorld):
         self._time_ns = spec.time_ns
         self._rng = random.Random(f"liveness/{spec.seed}")
 
+    @override
     def add_machine(self, node: NodeId, *, ppm: int = 0) -> Machine:
         clock = self._shape.clock_of(node)
         machine = super().add_machine(node, ppm=ppm or clock.ppm)

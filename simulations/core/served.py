@@ -1,7 +1,7 @@
 """A simulated region with a request server on each member, and clients that send them requests."""
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, override
 
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.messages import Entry
@@ -36,6 +36,7 @@ class ServedWorld(World):
         self.acknowledged = AcknowledgedWrites()
         self.callers = Callers(self, seed, count=clients, operations_per_s=operations_per_s, ask=self._ask)
 
+    @override
     def start(self, node: NodeId) -> None:
         machine = self.machines[node]
         if machine.member is None:
@@ -74,6 +75,7 @@ class ServedWorld(World):
 
     # Responses from servers
 
+    @override
     def _at_server(self, server: SimRequestServer, now: Instant) -> None:
         server.stepped(now)
         if server.answers:
@@ -81,20 +83,24 @@ class ServedWorld(World):
             for answer in answers:
                 self._answer(answer, CALL_NS_MIN + int(self.draw() * CALL_NS_SPREAD))
 
+    @override
     def _read_answers(self, machine: Machine, answers: Sequence[ReadAnswer]) -> None:
         if machine.server is not None:
             machine.server.confirmed(answers)
 
+    @override
     def applied(self, machine: Machine, entries: Sequence[Entry]) -> None:
         if machine.server is not None:
             machine.server.applied(entries)
 
+    @override
     def state_replaced(self, machine: Machine) -> None:
         """Only a member that is no longer leader installs a snapshot, so its clients must retry at the next leader."""
         if machine.server is not None:
             machine.server.set_back()
             machine.server.applied(())
 
+    @override
     def _role_changed(self, machine: Machine, term: Term | None) -> None:
         super()._role_changed(machine, term)
         if machine.server is not None:

@@ -1,5 +1,5 @@
-"""A node's request handling on top of its replica, modelled on `node/consensus/proposals.py` and
-`node/api/dispatch.py`.
+"""A node's request handling on top of its replica, modelled on `node/kms/upkeep/consensus/proposals.py` and
+`node/kms/serving/api/dispatch.py`.
 
 The product's own code (`cluster/consensus/pending.py`) decides which requests wait, and for how long.
 

@@ -1,8 +1,8 @@
 """Simulated disk work: writing the log, applying entries and storing snapshots, each of which takes time.
 
-It follows `node/consensus/raft_driver.py`. One write is in flight at a time, and writes that arrive meanwhile are
-merged into the next (group commit). One batch of entries is applied at a time. A snapshot is installed after all
-earlier writes and batches.
+It follows `node/kms/upkeep/consensus/raft_driver.py`. One write is in flight at a time, and writes that arrive
+meanwhile are merged into the next (group commit). One batch of entries is applied at a time. A snapshot is installed
+after all earlier writes and batches.
 """
 
 from collections.abc import Callable, Sequence

@@ -490,10 +490,6 @@ class World:
         serve."""
         return self.contract.settled
 
-    @property
-    def settled_at(self) -> list[tuple[int, LogIndex]]:
-        return self.contract.settled_at
-
     def leader(self) -> Machine | None:
         """Returns the running machine that is leader in the highest term, if any."""
         leading = [machine for machine in self.contract.leading.values() if machine.replica is not None]

@@ -15,7 +15,7 @@ from keycluster.cluster.schema.keys.records import KeyRecord, KeyState, load_key
 from keycluster.cluster.schema.multi_region.records import is_primary
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import KeyId
-from keycluster.node.consensus.state_applier import Touched
+from keycluster.node.kms.upkeep.consensus.state_applier import Touched
 from keycluster.simulations.linked.workload import Found
 from keycluster.simulations.region.node import SimNode
 from keycluster.simulations.region.region import SimRegion

@@ -14,7 +14,15 @@ import trio
 from keycluster.client.errors import KeyclusterError
 from keycluster.cluster.schema.limits import ROTATION_PERIOD_DAYS_MIN
 from keycluster.cluster.wire import operations as wire
-from keycluster.simulations.checkers.history import Call, OutcomeKind, ok, outcome_of
+from keycluster.cluster.wire.key_materials import DisableKeyMaterialRequest, EnableKeyMaterialRequest
+from keycluster.simulations import moments
+from keycluster.simulations.checkers.history import Call, OutcomeKind, ok, plain
+from keycluster.simulations.checkers.materials import (
+    MATERIAL_DISABLED,
+    check_materials,
+    material_of,
+    outcome_with_material,
+)
 from keycluster.simulations.workload.api_client import ApiClient
 from keycluster.simulations.workload.step_context import Record
 
@@ -24,6 +32,9 @@ REFUSALS: Final = "refusals"
 
 KEYS_IN_USE: Final = 3
 """Steps use only the newest keys, so that they collide with each other."""
+MATERIALS_IN_USE: Final = 3
+DISABLE_CHANCE: Final = 0.4
+ENABLE_CHANCE: Final = 0.4
 CALL_S: Final = 2.0
 PIN_CHANCE: Final = 0.3  # Chance that a call goes to one chosen node, which may lag.
 WRONG_REGION_CHANCE: Final = 0.1
@@ -33,7 +44,7 @@ CONCURRENT_DECRYPTS: Final = 8
 FINAL_CALL_S: Final = 30.0
 
 NOT_FOUND: Final = "NotFoundException"
-KEY_UNUSABLE: Final = frozenset({NOT_FOUND, "DisabledException", "KMSInvalidStateException"})
+KEY_UNUSABLE: Final = frozenset({NOT_FOUND, "DisabledException", "KMSInvalidStateException", MATERIAL_DISABLED})
 WRITE_REFUSED: Final = KEY_UNUSABLE | {
     "AlreadyExistsException",
     "ConflictException",
@@ -71,6 +82,8 @@ class LinkedWorkload:
         self._rng = rng
         self._scheduled: set[tuple[str, str]] = set()
         """The key and region of each deletion that may have been scheduled."""
+        self._disabled: dict[tuple[str, str, str], None] = {}
+        """The region, key and id of each material that may have been disabled. A set's order would vary."""
         self._steps: dict[Callable[[str], Awaitable[object]], float] = {
             self.use: 50,
             self.rotate: 10,
@@ -79,6 +92,7 @@ class LinkedWorkload:
             self._delete_replica: 1.5,
             self._delete_primary: 0.5,
             self._disable: 1,
+            self._switch_material: 10,
             self._rotate_automatically: 1,
             lambda _: self.create_key(): 1,
         }
@@ -141,6 +155,22 @@ class LinkedWorkload:
     async def _disable(self, key_id: str) -> None:
         await self._ask(self._rng.choice(self._regions), wire.DisableKeyRequest(key_id=key_id))
 
+    async def _switch_material(self, key_id: str) -> None:
+        """Disables or enables a material in one region, and then decrypts one of its ciphertexts in both."""
+        blobs = {material_of(one.blob): one for one in self.ciphertexts if one.key_id == key_id}
+        if not blobs:
+            return
+        region, material_id = self._rng.choice(self._regions), self._rng.choice(list(blobs)[-MATERIALS_IN_USE:])
+        if self._rng.random() < DISABLE_CHANCE:
+            self._disabled[region, key_id, material_id] = None
+            await self._ask(
+                region, DisableKeyMaterialRequest(key_id=key_id, key_material_id=material_id, accept_recent_use=True)
+            )
+        elif self._rng.random() < ENABLE_CHANCE:  # Otherwise replication has had time to undo or spread a write.
+            await self._ask(region, EnableKeyMaterialRequest(key_id=key_id, key_material_id=material_id))
+        for one in self._regions:
+            await self._decrypt(one, blobs[material_id])
+
     async def _rotate_automatically(self, key_id: str) -> None:
         request = wire.EnableKeyRotationRequest(key_id=key_id, rotation_period_in_days=ROTATION_PERIOD_DAYS_MIN)
         await self._ask(await self._primary(key_id), request)
@@ -182,7 +212,9 @@ class LinkedWorkload:
         self.forced.clear()
 
     async def decrypt_all(self) -> int:
-        """Checks that all ciphertexts of existing keys decrypt in both regions. Returns their number."""
+        """Enables all materials, and checks that all ciphertexts of existing keys decrypt in both regions. Returns
+        their number."""
+        await self._enable_materials()
         kept = [one for one in self.ciphertexts if one.key_id in self.keys]
         waiting = ((region, ciphertext) for ciphertext in kept for region in self._regions)
 
@@ -196,6 +228,20 @@ class LinkedWorkload:
             for _ in range(CONCURRENT_DECRYPTS):
                 nursery.start_soon(decrypt_some)
         return len(kept)
+
+    async def _enable_materials(self) -> None:
+        """First checks that each material is still disabled in the regions that have disabled it, and only there."""
+        blobs = {material_of(one.blob): one for one in self.ciphertexts}
+        kept = [one for one in self._disabled if one[1] in self.keys]
+        for _, _, material_id in kept:
+            for region in self._regions:
+                await self._decrypt(region, blobs[material_id], seconds=FINAL_CALL_S)
+        for region, key_id, material_id in kept:
+            request = EnableKeyMaterialRequest(key_id=key_id, key_material_id=material_id)
+            await self._ask(region, request, seconds=FINAL_CALL_S)
+        for region in self._regions:
+            for failure in check_materials([one for one in self._record.history.calls if one.client == f"in {region}"]):
+                self._found(failure.checker, failure.message)
 
     async def _disagreement(self, key_id: str) -> str:
         """Describes how the regions differ about a key, or returns "". Forgets a key that both have deleted."""
@@ -261,11 +307,13 @@ class LinkedWorkload:
         try:
             response, _ = await client.ask(request, at=node, seconds=seconds)
         except KeyclusterError as error:
-            self._record.end(call, outcome_of(error), node)
+            self._record.end(call, outcome_with_material(error), node)
+            if call.code == MATERIAL_DISABLED:
+                moments.DISABLED_MATERIAL_REFUSED.hit()
             if call.kind is OutcomeKind.REFUSED and not _is_expected(call, str(error)):
                 self._found(REFUSALS, f"{call.describe()}: {error}")
             return call, None
-        self._record.end(call, ok(), node)
+        self._record.end(call, ok(plain(response) if call.operation in USES else {}), node)
         return call, response
 
     def _other(self, region: str) -> str:

@@ -16,7 +16,6 @@ import keycluster
 from keycluster.simulations.planted.bugs import PlantedBug
 
 PACKAGE = "keycluster"
-_FOLDERS = ("cli", "client", "cluster", "node", "simulations")
 
 
 class PatchFails(Exception):
@@ -28,13 +27,9 @@ def package_copy(of: Path | None = None) -> Iterator[Path]:
     """Yields a temporary directory for PYTHONPATH, with a copy of the running package or of the copy `of`."""
     source = Path(keycluster.__file__).parent if of is None else of / PACKAGE
     with tempfile.TemporaryDirectory(prefix="keycluster-planted-") as folder:
-        target = Path(folder) / PACKAGE
-        target.mkdir()
-        for file in sorted(source.glob("*.py")):
-            shutil.copy2(file, target / file.name)
-        for name in _FOLDERS:  # These are symbolic links in a checkout, so their targets are copied.
-            # Keep timestamps, so that bytecode stays valid. Omit compiled modules, which a patch wouldn't affect.
-            shutil.copytree(source / name, target / name, ignore=shutil.ignore_patterns("*.so"))
+        # This follows a checkout's links, and keeps timestamps, so that bytecode stays valid. It omits compiled
+        # modules, which a patch wouldn't affect.
+        shutil.copytree(source, Path(folder, PACKAGE), ignore=shutil.ignore_patterns("*.so"))
         yield Path(folder)
 
 

@@ -28,17 +28,17 @@ from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.types import KeyId, LogIndex
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KeyclusterError, KmsError
-from keycluster.node.archive import names
-from keycluster.node.archive.plan import Until, plan_restore
-from keycluster.node.archive.rehearsal import rehearse
-from keycluster.node.archive.replay import Replay
-from keycluster.node.archive.segment_writer import RETRY_S_MAX
-from keycluster.node.archive.timeline import Timeline, find_timelines
-from keycluster.node.archive.verification import verify_timeline
-from keycluster.node.backup.format import BackupRefused, OpenedBackup
-from keycluster.node.config import ArchiveConfig
-from keycluster.node.consensus.state_applier import Touched
-from keycluster.node.identity.recovery_key import AUTHENTICATION_BYTES, OpenRecoveryKey
+from keycluster.node.common.identity.recovery_key import AUTHENTICATION_BYTES, OpenRecoveryKey
+from keycluster.node.kms.config import ArchiveConfig
+from keycluster.node.kms.upkeep.archive import names
+from keycluster.node.kms.upkeep.archive.plan import Until, plan_restore
+from keycluster.node.kms.upkeep.archive.rehearsal import rehearse
+from keycluster.node.kms.upkeep.archive.replay import Replay
+from keycluster.node.kms.upkeep.archive.segment_writer import RETRY_S_MAX
+from keycluster.node.kms.upkeep.archive.timeline import Timeline, find_timelines
+from keycluster.node.kms.upkeep.archive.verification import verify_timeline
+from keycluster.node.kms.upkeep.backup.format import BackupRefused, OpenedBackup
+from keycluster.node.kms.upkeep.consensus.state_applier import Touched
 from keycluster.simulations.region.clients import SimClient
 from keycluster.simulations.region.environment.entropy import SimEntropy
 from keycluster.simulations.region.environment.objects import ARCHIVE, Outage

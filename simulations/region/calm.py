@@ -11,7 +11,7 @@ import trio
 
 from keycluster.cluster.schema.region.rotation import load_generations
 from keycluster.cluster.types import FIRST_GENERATION, MILLISECOND, SECOND
-from keycluster.node.api.sigv4 import SKEW_MINUTES_MAX
+from keycluster.node.kms.serving.api.sigv4 import SKEW_MINUTES_MAX
 from keycluster.simulations.checkers.history import Call, History, OutcomeKind
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.workload import CALM_CLIENTS, SimWorkload

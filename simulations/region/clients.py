@@ -25,8 +25,8 @@ from keycluster.cluster.environment import ByteStream, DialError
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
-from keycluster.node.config import NodeConfig
-from keycluster.node.settings.addresses import join_address
+from keycluster.node.common.settings.addresses import join_address
+from keycluster.node.kms.config import NodeConfig
 from keycluster.simulations.region.aws_client import sim_aws_client
 from keycluster.simulations.region.environment.clock import SimClock
 from keycluster.simulations.region.environment.network import HostNetwork, SimNetwork

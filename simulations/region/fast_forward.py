@@ -19,9 +19,9 @@ from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.state_machine.keys.imports import imported_of
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX
-from keycluster.node.membership.join_token import JoinToken, parse_join_token
-from keycluster.node.operations.maintenance import LOOK_EVERY_S
+from keycluster.node.kms.upkeep.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX
+from keycluster.node.kms.upkeep.maintenance import LOOK_EVERY_S
+from keycluster.node.kms.upkeep.membership.join_token import JoinToken, parse_join_token
 from keycluster.simulations.checkers.history import Call, History, failed, ok
 from keycluster.simulations.region.region import SimRegion, az_name
 from keycluster.simulations.workload.step_context import Caller, StepContext

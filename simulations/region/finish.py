@@ -21,11 +21,11 @@ from keycluster.cluster.schema.region.members import MemberRecord, MemberState
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.archive.archiver import GAP_S
-from keycluster.node.audit.drain import DELIVER_S_MAX
-from keycluster.node.membership.joining import JoinFailed
-from keycluster.node.membership.release import THIS_RELEASE
-from keycluster.node.membership.steps import next_membership
+from keycluster.node.kms.audit.drain import DELIVER_S_MAX
+from keycluster.node.kms.upkeep.archive.archiver import GAP_S
+from keycluster.node.kms.upkeep.membership.joining import JoinFailed
+from keycluster.node.kms.upkeep.membership.release import THIS_RELEASE
+from keycluster.node.kms.upkeep.membership.steps import next_membership
 from keycluster.simulations.checkers.key_model import NOT_FOUND
 from keycluster.simulations.region.faults.nemesis import Nemesis, names
 from keycluster.simulations.region.faults.node_faults import stop_and_start

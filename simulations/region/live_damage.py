@@ -27,7 +27,7 @@ from keycluster.cluster.store.structure import opened
 from keycluster.cluster.wire import iam, sts
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KeyclusterError, NotFoundException
-from keycluster.node.consensus.store_checks import POLL_S
+from keycluster.node.kms.upkeep.consensus.store_checks import POLL_S
 from keycluster.simulations import sqlite_damage
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.archive import ArchiveScenario, hash_of_state

@@ -15,10 +15,10 @@ import trio
 
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import LogIndex, Term
-from keycluster.node.membership.recovery import go_on_alone, look_at_survivor
-from keycluster.node.seals.sealing import NodeSecrets, SealedFile, open_secrets
-from keycluster.node.seals.source import open_seal
-from keycluster.node.storage.data_directory import Stores, lock_data, open_stores
+from keycluster.node.common.seals.sealing import NodeSecrets, SealedFile, open_secrets
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.kms.upkeep.data_directory import Stores, lock_data, open_stores
+from keycluster.node.kms.upkeep.membership.recovery import go_on_alone, look_at_survivor
 from keycluster.simulations.region.node import ExpectedExit, NodeState, SimNode
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.workload import SimWorkload

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, override
 
 import trio
 
@@ -29,19 +29,19 @@ from keycluster.cluster.store.errors import StoreDamaged, StoreError, StoreFaile
 from keycluster.cluster.store.log import FILE_NAME as LOG_NAME
 from keycluster.cluster.store.state import FILE_NAME as STATE_NAME
 from keycluster.cluster.types import NodeId
-from keycluster.node.concurrency.actors import describe
-from keycluster.node.config import NodeConfig
-from keycluster.node.consensus.peers import RejectedByPeer
-from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
-from keycluster.node.consensus.state_applier import Touched
-from keycluster.node.member import Member
-from keycluster.node.membership.release import THIS_RELEASE
-from keycluster.node.request_server import RequestServer
-from keycluster.node.run import Node
-from keycluster.node.seals.sealing import SEALED_NAME, NodeSecrets, SealError, open_secrets
-from keycluster.node.seals.source import open_seal
-from keycluster.node.storage.data_directory import lock_data, open_stores
-from keycluster.node.system.hardening import Hardening
+from keycluster.node.common.concurrency.actors import describe
+from keycluster.node.common.seals.sealing import SEALED_NAME, NodeSecrets, SealError, open_secrets
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.system.hardening import Hardening
+from keycluster.node.kms.config import NodeConfig
+from keycluster.node.kms.member import Member
+from keycluster.node.kms.request_server import RequestServer
+from keycluster.node.kms.run import Node
+from keycluster.node.kms.upkeep.consensus.peers import RejectedByPeer
+from keycluster.node.kms.upkeep.consensus.raft_driver import DEFAULT_RETENTION
+from keycluster.node.kms.upkeep.consensus.state_applier import Touched
+from keycluster.node.kms.upkeep.data_directory import lock_data, open_stores
+from keycluster.node.kms.upkeep.membership.release import THIS_RELEASE
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.environment.children import Machine, SimChild, SimChildren
 from keycluster.simulations.region.environment.clock import SimClock
@@ -148,14 +148,17 @@ class WatchedMember(Member):
     watch: NodeWatch
     owner: SimNode
 
+    @override
     def state_moved(self, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched) -> None:
         super().state_moved(entries, outcomes, touched)
         self.watch.moved(self.owner, entries, outcomes, touched)
 
+    @override
     def state_replaced(self) -> None:
         super().state_replaced()
         self.watch.replaced(self.owner)
 
+    @override
     def stepped(self) -> None:
         super().stepped()
         self.watch.stepped(self.owner)

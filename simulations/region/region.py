@@ -28,20 +28,20 @@ from keycluster.cluster.types import MILLISECOND, SECOND, AccountId, NodeId
 from keycluster.cluster.versions import FIRST, OLDEST_SERVED
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
-from keycluster.node.api.limits import DEFAULT_LIMITS
-from keycluster.node.config import ArchiveConfig, AuditConfig, NodeConfig
-from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
+from keycluster.node.common.server_limits import DEFAULT_LIMITS
+from keycluster.node.common.settings.addresses import split_address
+from keycluster.node.common.settings.listeners import ListenerConfig
+from keycluster.node.common.settings.seals import SealConfig, SealKind
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.identity.access_keys import AccessKeySecret
-from keycluster.node.membership.bootstrap import found_region
-from keycluster.node.membership.join_token import JoinToken, parse_join_token
-from keycluster.node.membership.joining import JoinFailed, join_region
-from keycluster.node.membership.release import THIS_RELEASE
-from keycluster.node.operations.framework.operator_context import OperatorCall
-from keycluster.node.operations.registry import request_type
-from keycluster.node.settings.addresses import split_address
-from keycluster.node.settings.listeners import ListenerConfig
-from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.node.kms.config import ArchiveConfig, AuditConfig, NodeConfig
+from keycluster.node.kms.serving.framework.operator_context import OperatorCall
+from keycluster.node.kms.serving.registry import request_type
+from keycluster.node.kms.upkeep.consensus.raft_driver import DEFAULT_RETENTION
+from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret
+from keycluster.node.kms.upkeep.membership.bootstrap import found_region
+from keycluster.node.kms.upkeep.membership.join_token import JoinToken, parse_join_token
+from keycluster.node.kms.upkeep.membership.joining import JoinFailed, join_region
+from keycluster.node.kms.upkeep.membership.release import THIS_RELEASE
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.checks.logs import captured_logs
 from keycluster.simulations.region.checks.state_checks import StateChecks

@@ -3,7 +3,7 @@
 An upgrade starts at the previous release and ends at the current code. The two must apply the log identically until the
 region's version rises, so the older release uses its own `apply`, imported from another copy of the package. In all
 other respects its nodes run the current code, limited to the versions that the release knows.
-`tests/region/test_upgrade.py` runs complete nodes of two releases.
+`tests/region/maintenance/test_upgrade.py` runs complete nodes of two releases.
 """
 
 import sys
@@ -20,7 +20,7 @@ from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.versions import KNOWN, Versions
-from keycluster.node.membership.release import THIS_RELEASE, Release
+from keycluster.node.kms.upkeep.membership.release import THIS_RELEASE, Release
 from keycluster.simulations.runs import SpecMalformed
 
 PACKAGE = "keycluster"

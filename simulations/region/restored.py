@@ -16,17 +16,17 @@ from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import SECOND, LogIndex
-from keycluster.node.audit.digests.signing_key import to_pem
-from keycluster.node.audit_tools.checking.coverage import check_coverage
-from keycluster.node.audit_tools.checking.digest_files import load_public_keys
-from keycluster.node.audit_tools.reading.files import ALWAYS, Period, TrailFile, list_files
-from keycluster.node.audit_tools.reading.sources import Span
-from keycluster.node.audit_tools.replay.plan import MARGIN, Status, Task, plan_replay
-from keycluster.node.audit_tools.replay.rounds import in_rounds
-from keycluster.node.audit_tools.replay.writes import read_writes
-from keycluster.node.membership.restoring import restore_region
+from keycluster.node.kms.audit.digests.signing_key import to_pem
+from keycluster.node.kms.upkeep.membership.restoring import restore_region
 from keycluster.simulations.region.archive import ArchiveScenario
 from keycluster.simulations.region.region import ACCESS_KEY, ACCOUNT, REGION, SimRegion, Site, az_name
+from keycluster.trail.checking.coverage import check_coverage
+from keycluster.trail.checking.digest_files import load_public_keys
+from keycluster.trail.reading.files import ALWAYS, Period, TrailFile, list_files
+from keycluster.trail.reading.sources import Span
+from keycluster.trail.replay.plan import MARGIN, Status, Task, plan_replay
+from keycluster.trail.replay.rounds import in_rounds
+from keycluster.trail.replay.writes import read_writes
 
 CHECKER: Final = "restore"
 RESTORED_SITE: Final = Site(REGION, "r", 1)

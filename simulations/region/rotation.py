@@ -16,10 +16,10 @@ from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.rotation import load_authority, load_generations, load_rotation
 from keycluster.cluster.state_machine.sealed_rows import sealed_rows
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.identity.pki import AuthorityName, is_issued_by
-from keycluster.node.rotation.steps import ACTIVE_NS, RETIRING_NS
-from keycluster.node.seals.sealing import open_secrets
-from keycluster.node.seals.source import open_seal
+from keycluster.node.common.identity.pki import AuthorityName, is_issued_by
+from keycluster.node.common.seals.sealing import open_secrets
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.kms.upkeep.rotation.steps import ACTIVE_NS, RETIRING_NS
 from keycluster.simulations.region.node import SimNode
 from keycluster.simulations.region.region import TOO_LATE, SimRegion
 

@@ -25,9 +25,9 @@ from keycluster.cluster.marks import all_marks, forget_hits
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.types import AccountId
-from keycluster.node.config import ArchiveConfig
-from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
-from keycluster.node.membership.release import THIS_RELEASE
+from keycluster.node.kms.config import ArchiveConfig
+from keycluster.node.kms.upkeep.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
+from keycluster.node.kms.upkeep.membership.release import THIS_RELEASE
 from keycluster.simulations import moments
 from keycluster.simulations.checkers.check import check_all
 from keycluster.simulations.checkers.history import History, OutcomeKind
@@ -35,6 +35,7 @@ from keycluster.simulations.faults import DiskEffect, Fault, FaultKind, draw_sch
 from keycluster.simulations.region import wrong_clocks
 from keycluster.simulations.region.archive import ArchiveScenario, draw_archive
 from keycluster.simulations.region.calm import demand_success
+from keycluster.simulations.region.certificates import CertificateScenario, has_certificates
 from keycluster.simulations.region.checks.at_rest import demand_rest
 from keycluster.simulations.region.checks.digests import demand_digests
 from keycluster.simulations.region.checks.key_stores import look_at_copies
@@ -59,10 +60,11 @@ from keycluster.simulations.region.hsms.faults import have_troubles
 from keycluster.simulations.region.hsms.key_store import demand_keys_in_hsms, make_tenant
 from keycluster.simulations.region.live_damage import DamageScenario, draw_damage
 from keycluster.simulations.region.majority_lost import demand_recovery
+from keycluster.simulations.region.materials import MaterialScenario, has_materials
 from keycluster.simulations.region.node import NodeState
 from keycluster.simulations.region.region import FIRST_SITE, RegionShape, SimRegion, az_name, open_regions
 from keycluster.simulations.region.releases import older_release
-from keycluster.simulations.region.restored import RESTORED_SITE, restore
+from keycluster.simulations.region.restored import RESTORED_SITE, deliver_trail, restore
 from keycluster.simulations.region.rotation import demand_rotated, keep_rotating
 from keycluster.simulations.region.scarcity import demand_ways_out
 from keycluster.simulations.region.template import Template, template_of
@@ -275,6 +277,7 @@ class _Run:
         self._unanswered = UnansweredWrites(self._history)
         self._archive: ArchiveScenario | None = None
         self._tenants: TenantScenario | None = None
+        self._materials: MaterialScenario | None = None
         self._restored: SimRegion | None = None
         """An empty region, in which the lost one is restored."""
 
@@ -337,9 +340,10 @@ class _Run:
         tenant = await make_tenant(region, work, drawn.hsm_azs) if drawn.hsm_azs else None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(work.run)
-            if has_tenants(spec.seed):
-                self._tenants = TenantScenario(region, work, f"{spec.seed}")
-                nursery.start_soon(self._tenants.run)
+            self._begin_scenarios(region, work, nursery)
+            logins = CertificateScenario(region, work, f"{spec.seed}") if has_certificates(spec.seed) else None
+            if logins is not None:
+                nursery.start_soon(logins.run)
             outages = trio.CancelScope()
             if drawn.faults:
                 nursery.start_soon(_within, outages, partial(self._trouble_others, region, tenant))
@@ -359,9 +363,9 @@ class _Run:
             await demand_liveness(nemesis, rng, prove=prove, kept=kept)
             if not _is_dead(region):
                 await quiesce(nemesis, prove=prove)
-            if self._tenants is not None:
-                self._tenants.stop()
-                self._tenants = self._tenants if self._tenants.is_ready else None
+            self._stop_scenarios()
+            if logins is not None:
+                logins.stop()
             await work.stop()
         if not _is_dead(region):
             await self._make_last_demands(region, work, tenant, rng)
@@ -370,18 +374,38 @@ class _Run:
             await self._lose_and_restore(region, self._archive)
         self._report.failures += work.failures
 
+    def _begin_scenarios(self, region: SimRegion, work: SimWorkload, nursery: trio.Nursery) -> None:
+        seed = self._spec.seed
+        if has_tenants(seed):
+            self._tenants = TenantScenario(region, work, f"{seed}")
+            nursery.start_soon(self._tenants.run)
+        if has_materials(seed) or self._restored is not None:
+            self._materials = MaterialScenario(region, work, f"{seed}")
+            nursery.start_soon(self._materials.run)
+
+    def _stop_scenarios(self) -> None:
+        if self._tenants is not None:
+            self._tenants.stop()
+            self._tenants = self._tenants if self._tenants.is_ready else None
+        if self._materials is not None:
+            self._materials.stop()
+
     async def _lose_and_restore(self, region: SimRegion, archive: ArchiveScenario) -> None:
-        tenants, restored = self._tenants, self._restored
-        if tenants is None or restored is None:
+        tenants, materials, restored = self._tenants, self._materials, self._restored
+        if tenants is None or materials is None or restored is None:
             await archive.demand_restore()
             return
+        await materials.before_point()
         point = await tenants.before_loss()
+        await materials.after_point()
+        await deliver_trail(region)
         await archive.demand_restore()
         if not region.checks.failures:
             await restore(restored, region, archive, point)
             seed = f"{self._spec.seed}/restored"
             work = SimWorkload(restored, self._drawn.plan, seed=seed, history=History(), trace=self._trace)
             await tenants.demand_replay(restored, work)
+            await materials.demand_replay(work)
             moments.RESTORE_REPLAYED.hit()
 
     async def _begin_archive(self, region: SimRegion, work: SimWorkload) -> None:
@@ -396,6 +420,8 @@ class _Run:
         seed = self._spec.seed
         if self._archive is not None:
             await self._archive.demand_recovered()
+        if self._materials is not None:
+            await self._materials.settle()
         if tenant is not None:
             await demand_keys_in_hsms(tenant, work)
         await demand_success(region, work, self._history)
@@ -405,6 +431,8 @@ class _Run:
             await self._look_last(region, work)
         if self._tenants is not None and not _is_dead(region):
             await self._tenants.demand_access()
+        if self._materials is not None and not _is_dead(region):
+            await self._materials.demand_access()
         clocks = random.Random(f"clocks/{seed}")
         if not _is_dead(region) and clocks.random() < wrong_clocks.CHANCE:
             await wrong_clocks.demand_true_time(region, work, clocks)

@@ -13,8 +13,8 @@ from keycluster.cluster.schema.limits import DESCRIPTION_CHARACTERS_MAX
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.concurrency.quota import AccountQuota
-from keycluster.node.consensus.disk_space import FLOOR_BYTES, MEASURE_EVERY_S
+from keycluster.node.common.concurrency.quota import AccountQuota
+from keycluster.node.kms.upkeep.consensus.disk_space import FLOOR_BYTES, MEASURE_EVERY_S
 from keycluster.simulations.region.node import SimNode
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.workload import SimWorkload

@@ -15,8 +15,8 @@ import trio
 
 from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.types import SECOND, AccountId, NodeId
-from keycluster.node.identity.access_keys import AccessKeySecret
-from keycluster.node.membership.release import THIS_RELEASE, Release
+from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret
+from keycluster.node.kms.upkeep.membership.release import THIS_RELEASE, Release
 from keycluster.simulations.region.environment.deterministic import run_deterministically
 from keycluster.simulations.region.region import RegionShape, open_region
 from keycluster.simulations.trace import Trace

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 import trio
 
@@ -30,10 +30,10 @@ from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import AccountId, KeyId, LogIndex
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import AccessDeniedException, KeyclusterError, KmsError
-from keycluster.node.operations.maintenance import LOOK_EVERY_S
+from keycluster.node.kms.upkeep.maintenance import LOOK_EVERY_S
 from keycluster.simulations.region.fast_forward import UNDER_WAY_SECONDS
 from keycluster.simulations.region.region import TOO_LATE, SimRegion
-from keycluster.simulations.region.restored import deliver_trail, replay_revocations
+from keycluster.simulations.region.restored import replay_revocations
 from keycluster.simulations.region.workload import SimWorkload
 from keycluster.simulations.workload.api_client import ApiClient, operation_of
 from keycluster.simulations.workload.step_context import StepContext
@@ -68,6 +68,7 @@ class _Restrictions:
     """The tenants whose calls the guardrail denies."""
     closing: frozenset[str] = frozenset()
 
+    @override
     def __str__(self) -> str:
         kinds = {"suspended": self.suspended, "closing": self.closing, "denied by the guardrail": self.guarded}
         return ", ".join(f"{' and '.join(sorted(names)) or 'nobody'} {kind}" for kind, names in kinds.items())
@@ -169,7 +170,6 @@ class TenantScenario:
         lost = self._known()
         suspended = restored.suspended | lost.suspended | closed
         self._after_replay = _Restrictions(suspended, restored.guarded | lost.guarded, lost.closing)
-        await deliver_trail(self._region)
         return point
 
     async def demand_replay(self, restored: SimRegion, work: SimWorkload) -> None:

@@ -20,7 +20,7 @@ from typing import Final
 import trio
 
 from keycluster.client.credentials import Credentials
-from keycluster.node.config import NodeConfig
+from keycluster.node.kms.config import NodeConfig
 from keycluster.simulations.checkers.history import Call, History
 from keycluster.simulations.region.clients import ClientWorld, SimClient
 from keycluster.simulations.region.fast_forward import FastForward

@@ -25,7 +25,7 @@ from keycluster.cluster.state_machine.region.members import JOIN_TOKEN_NS
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire import sts
-from keycluster.node.operations.maintenance import LOOK_EVERY_S
+from keycluster.node.kms.upkeep.maintenance import LOOK_EVERY_S
 from keycluster.simulations.region.region import SimRegion, az_name
 from keycluster.simulations.region.workload import SimWorkload
 from keycluster.simulations.workload.key_kind_steps import import_request, parameters_request

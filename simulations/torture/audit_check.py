@@ -25,7 +25,7 @@ from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, ThrottlingException
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.audit.recorder import ACCESS_DENIED
+from keycluster.node.kms.audit.recorder import ACCESS_DENIED
 from keycluster.simulations.checkers.history import History
 from keycluster.simulations.runs import Failure
 from keycluster.simulations.torture.records import Record

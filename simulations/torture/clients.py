@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 import trio
 
@@ -22,8 +22,8 @@ from keycluster.client.key_client import KeyClient
 from keycluster.cluster.environment import ByteStream, DialError
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.settings.addresses import split_address
-from keycluster.node.system.streams import PlainStream
+from keycluster.node.common.settings.addresses import split_address
+from keycluster.node.common.system.streams import PlainStream
 from keycluster.simulations.torture.audit_check import ReceivedResponses
 from keycluster.simulations.torture.region import HOST, NodePorts, TortureRegion
 from keycluster.simulations.workload.api_client import (
@@ -64,6 +64,7 @@ class _HeardClient(NativeApiClient):
         super().__init__(key_client)
         self._answers = answers
 
+    @override
     async def ask(self, request: Shape, *, at: str | None, seconds: float, request_id: bytes | None = None) -> Answered:
         try:
             answered = await super().ask(request, at=at, seconds=seconds, request_id=request_id)

@@ -11,7 +11,7 @@ import socket
 import sys
 from typing import Any
 
-from keycluster.node.system.hardening import die_with_parent
+from keycluster.node.common.system.hardening import die_with_parent
 
 _connect = socket.socket.connect
 

@@ -14,8 +14,8 @@ from typing import Final
 
 import trio
 
-from keycluster.node.system.descriptors import wait_for_end
-from keycluster.node.system.hardening import child_environment
+from keycluster.node.common.system.descriptors import wait_for_end
+from keycluster.node.common.system.hardening import child_environment
 from keycluster.simulations.trace import EventKind
 
 STOP_S_MAX: Final = 15.0

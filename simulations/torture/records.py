@@ -8,6 +8,7 @@ import shutil
 import tempfile
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -16,15 +17,15 @@ import msgspec
 
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.store.state import FILE_NAME
-from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
-from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
-from keycluster.node.audit.stores import OBJECTS_FOLDER
-from keycluster.node.audit_tools.reading.events import Event
-from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile, list_files, read_each
-from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.config import NodeConfig
-from keycluster.node.request_server import AUDIT_FOLDER
-from keycluster.node.storage.data_directory import STATE_FOLDER
+from keycluster.node.kms.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
+from keycluster.node.kms.audit.frames import Damage, parse_segment_name, read_segment
+from keycluster.node.kms.audit.stores import OBJECTS_FOLDER
+from keycluster.node.kms.config import NodeConfig
+from keycluster.node.kms.request_server import AUDIT_FOLDER
+from keycluster.node.kms.upkeep.data_directory import STATE_FOLDER
+from keycluster.trail.reading.events import Event
+from keycluster.trail.reading.files import DamagedFile, TrailFile, list_files, read_each
+from keycluster.trail.reading.sources import DirectorySource
 
 _CHANGES: Final = "SELECT record FROM rows WHERE tab = ?"
 
@@ -96,8 +97,5 @@ def read_journals(nodes: Iterable[NodeConfig]) -> Iterator[bytes]:
             for path in (node.data / STATE_FOLDER).glob(f"{FILE_NAME}*"):
                 if not path.name.endswith("-shm"):
                     shutil.copy(path, copy)
-            connection = apsw.Connection(f"{copy}/{FILE_NAME}", flags=apsw.SQLITE_OPEN_READWRITE)
-            try:
+            with closing(apsw.Connection(f"{copy}/{FILE_NAME}", flags=apsw.SQLITE_OPEN_READWRITE)) as connection:
                 yield from [record for (record,) in connection.execute(_CHANGES, (Table.CHANGES,))]
-            finally:
-                connection.close()

@@ -24,10 +24,10 @@ from keycluster.client.credentials import Credentials
 from keycluster.client.endpoints import Endpoints, NodeAddress
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.types import NodeId
-from keycluster.node.config import NodeConfig, load_config, write_config
-from keycluster.node.settings.addresses import split_address
-from keycluster.node.settings.listeners import ListenerConfig
-from keycluster.node.system.hardening import child_environment
+from keycluster.node.common.settings.addresses import split_address
+from keycluster.node.common.settings.listeners import ListenerConfig
+from keycluster.node.common.system.hardening import child_environment
+from keycluster.node.kms.config import NodeConfig, load_config, write_config
 from keycluster.simulations.runs import Failure
 from keycluster.simulations.torture.directory import DEV_LOG, RegionUnfit, locked, prepare
 from keycluster.simulations.torture.links import Links, Proxy
@@ -48,7 +48,7 @@ STOP_S_MAX: Final = 30.0
 LOOK_AGAIN_S: Final = 0.05
 
 _DEV: Final = (  # Runs `keycluster` so that it exits with this process, however that exits.
-    "import runpy, sys; from keycluster.node.system.hardening import die_with_parent; "
+    "import runpy, sys; from keycluster.node.common.system.hardening import die_with_parent; "
     "die_with_parent(int(sys.argv.pop(1))); runpy.run_module('keycluster', run_name='__main__', alter_sys=True)"
 )
 

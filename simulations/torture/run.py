@@ -23,8 +23,7 @@ from keycluster.cluster.environment import Bucket
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND
-from keycluster.node.audit_tools.reading.files import DamagedFile
-from keycluster.node.config import load_config
+from keycluster.node.kms.config import load_config
 from keycluster.simulations.checkers.check import check_all
 from keycluster.simulations.checkers.history import History
 from keycluster.simulations.checkers.secrets import HALF_BYTES, SecretSearch
@@ -46,6 +45,7 @@ from keycluster.simulations.workload.api_client import CHANGES
 from keycluster.simulations.workload.plan import draw_plan
 from keycluster.simulations.workload.step_context import Caller, Record
 from keycluster.simulations.workload.workload import Workload
+from keycluster.trail.reading.files import DamagedFile
 
 SUPPORTED: Final[tuple[FaultKind, ...]] = tuple(kind for kind in FaultKind if kind in STRIKES)
 

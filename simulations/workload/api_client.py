@@ -20,7 +20,7 @@ CHANGES: Final = frozenset(name for name, operation in OPERATIONS.items() if ope
 }
 """The write operations. Each carries a request id, which makes it idempotent."""
 
-_SERVICES: Final = (Service.IAM, Service.STS)
+_SERVICES: Final = (Service.IAM, Service.STS, Service.ROLES_ANYWHERE)
 """Services whose operation names have a prefix such as `iam:`. Each service's types are in a module of the same name.
 """
 

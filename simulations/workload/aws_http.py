@@ -18,8 +18,8 @@ from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.api.sigv4 import derive_signing_key
-from keycluster.node.operations.registry import response_type
+from keycluster.node.kms.serving.api.sigv4 import derive_signing_key
+from keycluster.node.kms.serving.registry import response_type
 from keycluster.simulations.workload.api_client import operation_of
 
 CONTENT_TYPE: Final = "application/x-amz-json-1.1"

@@ -11,7 +11,7 @@ import trio
 
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.api.limits import DEFAULT_LIMITS
+from keycluster.node.common.server_limits import DEFAULT_LIMITS
 from keycluster.simulations.workload.api_client import NativeApiClient
 from keycluster.simulations.workload.step_context import StepContext, StepFunction
 

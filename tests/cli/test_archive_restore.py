@@ -16,14 +16,14 @@ from keycluster.cli.backup import backup_commands
 from keycluster.cli.main import main
 from keycluster.cluster.schema.keys.records import KeyState, load_key
 from keycluster.cluster.schema.region.archive import load_archive
-from keycluster.node.archive.log_comparison import ArchiveNotChecked, find_archive_end
-from keycluster.node.archive.names import parse_segment
-from keycluster.node.config import ArchiveConfig, load_config, write_config
-from keycluster.node.object_stores.directory_archive import open_archive
-from keycluster.node.storage.data_directory import open_stores
-from keycluster.node.system.environment import real_environment
-from tests.support.node.linked_regions import EAST, operator_of, running_region
-from tests.support.node.region_on_disk import node_config, secrets_on_disk
+from keycluster.node.common.object_stores.directory_archive import open_archive
+from keycluster.node.common.system.environment import real_environment
+from keycluster.node.kms.config import ArchiveConfig, load_config, write_config
+from keycluster.node.kms.upkeep.archive.log_comparison import ArchiveNotChecked, find_archive_end
+from keycluster.node.kms.upkeep.archive.names import parse_segment
+from keycluster.node.kms.upkeep.data_directory import open_stores
+from tests.support.node.kms.linked_regions import EAST, operator_of, running_region
+from tests.support.node.kms.region_on_disk import node_config, secrets_on_disk
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

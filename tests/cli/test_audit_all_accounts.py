@@ -3,12 +3,14 @@
 import csv
 import io
 import json
+import shutil
 from types import SimpleNamespace
 
 import pytest
 
 from keycluster import Credentials, errors
 from keycluster.cli.main import main
+from keycluster.node.kms.audit.region_marks import REGION_MARKS
 from tests.support.console.site import console_site
 from tests.support.policy_region import allow, policy
 from tests.support.region.delivered_events import delivered
@@ -104,6 +106,14 @@ def test_a_call_in_two_trails_is_shown_once(audit, company, name):
     assert len(audit(*words, "--limit", 2).out.splitlines()) == 2
     for totals in ("--by-caller", "--by-role"):
         assert sum(one["calls"] for one in json.loads(audit(*words, totals).out)) == 4
+
+
+def test_a_copy_is_complete_only_with_the_regions_own_directory(company, tmp_path, capsys):
+    shutil.copytree(company.files / "keycluster", tmp_path / "keycluster")
+    for folder, status in ((f"AWSLogs/{company.acme.id}", 1), (REGION_MARKS, 0)):
+        shutil.copytree(company.files / folder, tmp_path / folder, ignore=shutil.ignore_patterns("*Digest"))
+        assert main(["audit", "query", str(tmp_path), "--succeeded"]) == status
+        assert ("Restores and lost nodes can't be seen" in capsys.readouterr().err) == status
 
 
 def test_a_caller_that_no_account_has_is_no_all_clear(audit):

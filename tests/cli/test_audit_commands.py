@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from keycluster.cli.main import main
-from keycluster.node.audit.node_lists import NODE_LISTS
+from keycluster.node.kms.audit.node_lists import NODE_LISTS
 from keycluster.simulations.benchmarks.trail_search import deliver
-from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, arn, record
-from tests.support.node.audit_tools.reading.plain_records import add_regions_trail
+from tests.support.trail.reading.delivered import ACCESS_KEY, ACCOUNT, arn, record
+from tests.support.trail.reading.plain_records import add_regions_trail
 
 NASTY = "=cmd|'/c calc'!A0\x1b[2J\x9b2J\n\u202e"
 DECRYPT = {"parameters": (NASTY, None, {"note": NASTY}), "error": "NotFoundException"}

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from keycluster.cli.main import main
-from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, arn
-from tests.support.node.audit_tools.reading.plain_records import add_regions_trail, event, on_key, write_files
+from tests.support.trail.reading.delivered import ACCOUNT, OTHER, arn
+from tests.support.trail.reading.plain_records import add_regions_trail, event, on_key, write_files
 
 KEY = "1234abcd-12ab-34cd-56ef-1234567890ab"
 ALICE_KEY, SESSION, CHAINED, UNRELATED = "AKIA" + "A" * 16, "ASIA" + "B" * 16, "ASIA" + "C" * 16, "ASIA" + "D" * 16

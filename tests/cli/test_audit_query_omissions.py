@@ -6,13 +6,14 @@ import pytest
 
 from keycluster.cli.main import main
 from keycluster.client.trail_search import by_caller
-from keycluster.node.audit.gaps import former_store, restore
-from keycluster.node.audit_tools.lookup import paging
-from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.reading.untraced import UNTRACED_TEXT
-from tests.support.node.audit_tools.lookup.searches import all_pages, both_ways
-from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, arn, moment
-from tests.support.node.audit_tools.reading.plain_records import event, on_key, write_files
+from keycluster.node.kms.audit.gaps import former_store, restore
+from keycluster.node.kms.audit.region_marks import REGION_MARKS
+from keycluster.trail.lookup import paging
+from keycluster.trail.reading.sources import DirectorySource
+from keycluster.trail.reading.untraced import UNTRACED_TEXT
+from tests.support.trail.lookup.searches import all_pages, both_ways
+from tests.support.trail.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, arn, moment
+from tests.support.trail.reading.plain_records import event, on_key, write_files
 
 KEY, SPARE = (arn(f"{digit * 8}-12ab-34cd-56ef-1234567890ab") for digit in "12")
 ALICES, UNUSED, FOREIGN = (f"AKIA{letter * 16}" for letter in "ABC")
@@ -157,16 +158,30 @@ def test_files_without_the_regions_own_trail_are_incomplete(trail, capsys):
     assert "incomplete" not in query(capsys, trail, "--succeeded").err
 
 
-def test_a_whole_store_needs_no_trail_of_the_region(trail, capsys):
-    (trail / "keycluster/digest-keys").mkdir(parents=True)
-    assert "incomplete" not in query(capsys, trail, "--succeeded").err
+@pytest.mark.parametrize(
+    ("folder", "is_said"),
+    [("keycluster/digest-keys", True), (f"{REGION_MARKS}eu-west-1", True), (f"{REGION_MARKS}us-east-1", False)],
+)
+def test_only_its_mark_shows_that_a_regions_trail_is_empty(trail, capsys, folder, is_said):
+    (trail / folder).mkdir(parents=True)
+    assert ("Restores and lost nodes can't be seen" in query(capsys, trail, "--succeeded").err) == is_said
 
 
-@pytest.mark.parametrize(("day", "is_said"), [("2025-11-30", False), ("2025-12-01", True)])
-def test_a_restore_is_no_omission_once_its_days_have_expired(trail, capsys, day, is_said):
+@pytest.mark.parametrize("day", ["2025-11-20", "2025-12-01"])
+def test_a_restore_may_have_lost_an_accounts_first_records(trail, capsys, day):
     write_files(trail, event(f"{day}T10:00:00", "RestoreRegion", account="0" * 12))
-    assert ("then restored" in query(capsys, trail, "--account", ACCOUNT).err) == is_said
-    second = int(moment(f"{day}T10:00:00").timestamp())
+    assert "then restored" in query(capsys, trail, "--account", ACCOUNT).err
+    *_, last = all_pages(DirectorySource(trail), gaps=(restore(int(moment(f"{day}T10:00:00").timestamp())),))
+    assert "then restored" in " ".join(last.omissions)
+
+
+@pytest.mark.parametrize("has_later_records", [False, True])
+@pytest.mark.parametrize(("time", "is_said"), [("2025-11-29T10:00:00", False), ("2025-11-30T23:59:50", True)])
+def test_a_restore_is_no_omission_once_its_day_has_expired(trail, time, is_said, has_later_records):
+    """The record of a restore just before midnight can be in a file of the next day."""
+    if has_later_records:
+        write_files(trail, event("2025-12-01", "AdmitNode", account="0" * 12))
+    second = int(moment(time).timestamp())
     *_, last = all_pages(DirectorySource(trail), gaps=(restore(second), former_store("n1", second)))
     said = " ".join(last.omissions)
     assert ("then restored" in said, "on its own disk" in said) == (is_said, True)

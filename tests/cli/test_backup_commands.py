@@ -13,12 +13,12 @@ from keycluster.cli.region import node_commands
 from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import ClusterTime, LogIndex
-from keycluster.node.backup.format import begin_backup
-from keycluster.node.identity.recovery_key import RecoveryKey
-from keycluster.node.identity.recovery_wraps import open_authentication_key
-from keycluster.node.storage.data_directory import open_stores
-from keycluster.node.system.environment import real_environment
-from tests.support.node.region_on_disk import node_config, secrets_on_disk
+from keycluster.node.common.identity.recovery_key import RecoveryKey
+from keycluster.node.common.system.environment import real_environment
+from keycluster.node.kms.upkeep.backup.format import begin_backup
+from keycluster.node.kms.upkeep.data_directory import open_stores
+from keycluster.node.kms.upkeep.identity.recovery_wraps import open_authentication_key
+from tests.support.node.kms.region_on_disk import node_config, secrets_on_disk
 
 PORTS = {"peer": 7710, "native": 7720, "aws": 7730}
 

@@ -18,8 +18,8 @@ from keycluster.cli.backup.destinations import (
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.versions import encode
-from keycluster.node.backup.format import MAGIC, BackupHead, BackupOrigin
-from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
+from keycluster.node.kms.upkeep.backup.format import MAGIC, BackupHead, BackupOrigin
+from tests.support.node.common.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 
 DAY = timedelta(days=1)
 OUTPUT = Output(json=False)

@@ -7,8 +7,8 @@ import pytest
 
 from keycluster.cli.common.bootstrap import init_region
 from keycluster.cli.common.output import CommandFailed
-from keycluster.node.system.environment import real_environment
-from tests.support.node.region_on_disk import ACCOUNT, node_config
+from keycluster.node.common.system.environment import real_environment
+from tests.support.node.kms.region_on_disk import ACCOUNT, node_config
 
 
 def test_init_called_again_makes_the_node_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,9 +12,9 @@ from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.main import main
 from keycluster.cli.region.config_check import check_config
-from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.common.settings.toml_file import ConfigError
 from tests.support.ports import free_port
-from tests.support.region.machines import Machines
+from tests.support.region.hosts import Hosts
 
 HSM = """
 node = "hsm-a"
@@ -171,24 +171,24 @@ def test_hsm_node(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[Machines]:
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
     """Directories for nodes."""
-    made = Machines(tmp_path)
+    made = Hosts(tmp_path)
     yield made
     made.end()
 
 
 @pytest.mark.slow
-def test_a_node_that_is_made(machines: Machines) -> None:
+def test_a_node_that_is_made(hosts: Hosts) -> None:
     """A running node's ports aren't reported as taken. Its directory opens only with its own name and seal."""
-    machines.configure("a1", az="room-a")
-    machines.init("a1")
-    path = machines.folder / "a1" / "node.toml"
+    hosts.configure("a1", az="room-a")
+    hosts.init("a1")
+    path = hosts.folder / "a1" / "node.toml"
     assert said(path) == {}
-    machines.start("a1")
-    machines.until_serves("a1", "voter")
+    hosts.start("a1")
+    hosts.until_serves("a1", "voter")
     assert said(path) == {}
-    machines.stop("a1")
+    hosts.stop("a1")
     change(path, 'node = "a1"', 'node = "b1"')
     [(text, is_error)] = said(path).items()
     assert "belongs to node 'a1' of region 'on-prem-1'" in text

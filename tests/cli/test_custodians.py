@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key, can_hand_out, new_recovery_key
 from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
-from keycluster.node.system.environment import RealEntropy
+from keycluster.node.common.system.environment import RealEntropy
 
 PROGRAMS = Path(sys.prefix, "age/usr/bin")
 

@@ -7,8 +7,8 @@ import pytest
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.dev.directory import check_new, check_own, remove_endpoints
 from keycluster.cli.dev.settings import DevSettings
-from keycluster.node.identity.pki import AuthorityName, new_authority, to_pem
-from keycluster.node.system.environment import RealClock, RealEntropy
+from keycluster.node.common.identity.pki import AuthorityName, new_authority, to_pem
+from keycluster.node.common.system.environment import RealClock, RealEntropy
 
 SETTINGS = DevSettings("123456789012", "AKIAKEYCLUSTERTESTS1", "secret", {"us-east-1": []})
 

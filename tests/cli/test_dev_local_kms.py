@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.dev import local_kms
 from keycluster.cli.dev.seed_file import ENTRIES_MAX, read_seed
-from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.common.settings.toml_file import ConfigError
 from tests.support.cli.local_kms import entry, key_id, seed_text
 from tests.support.paths import TESTS
 

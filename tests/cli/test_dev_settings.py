@@ -8,9 +8,9 @@ from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.dev.runner import Dev
 from keycluster.cli.dev.settings import FILE_NAME, DevSettings, settle
 from keycluster.cli.tree import build_parser
+from keycluster.node.common.pkcs11 import softhsm
+from keycluster.node.common.system.hardening import Hardening
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.pkcs11 import softhsm
-from keycluster.node.system.hardening import Hardening
 from keycluster.simulations.benchmarks.processes import prefer_softhsm
 
 

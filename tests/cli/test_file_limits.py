@@ -9,9 +9,9 @@ from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.dev.seed_file import read_seed
 from keycluster.cli.main import main
 from keycluster.client.transport import client_context
-from keycluster.node.hsm.officer.journal import JOURNAL_NAME, read_journal
-from keycluster.node.seals.sealing import SealError, open_key_file
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.common.seals.sealing import SealError, open_key_file
+from keycluster.node.common.system.environment import RealDisk
+from keycluster.officer.journal import JOURNAL_NAME, read_journal
 
 ZERO = Path("/dev/zero")
 DOTTED = "a" + ".a" * 20_000 + " = 1\n"

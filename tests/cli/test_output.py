@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cli.common.output import CommandFailed, Output, print_csv, printable, when
 from keycluster.cluster.wire.operations import EncryptResponse
 
 
@@ -14,6 +14,11 @@ def test_a_table_is_aligned(capsys: pytest.CaptureFixture[str]) -> None:
     """Columns fit their longest cell, even with double-width characters, and lines have no trailing spaces."""
     Output(json=False).table(["KEY", "VALUE"], [["鍵", "one"], ["abc", ""]], value=None)
     assert capsys.readouterr().out == "KEY  VALUE\n鍵   one\nabc\n"
+
+
+def test_a_csv_cell_is_no_formula(capsys: pytest.CaptureFixture[str]) -> None:
+    print_csv([("=1+1", "a,b", None, -1)])
+    assert capsys.readouterr().out == '\'=1+1,"a,b",,-1\n'
 
 
 def test_a_long_cell_is_not_folded(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

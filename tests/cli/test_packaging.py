@@ -28,9 +28,11 @@ LAYERS = {
     "host",
     "kubernetes",
     "node",
+    "officer",
     "reports",
     "review",
     "simulations",
+    "trail",
 }
 
 
@@ -134,27 +136,6 @@ def test_a_checkout_without_links_refuses_to_build(tmp_path: Path) -> None:
     assert done.returncode == 1
     assert "core.symlinks=true" in done.stderr
     assert not list(tmp_path.glob("*.whl"))
-
-
-@pytest.mark.nightly
-@pytest.mark.timeout(1_200)
-def test_collected_packages_install_without_a_network(built: Path, tmp_path: Path) -> None:
-    """Follows operate/packages.md: `make wheels` runs with internet access, and installing needs only its directory.
-    pip chooses the compiled wheel, and the pure one can replace it."""
-    wheels, installed = built / "wheels", tmp_path / "venv"
-    subprocess.run(["make", "wheels", f"BIN={Path(sys.executable).parent}", "INSTALLED="], cwd=built, check=True)
-    subprocess.run([sys.executable, "-m", "venv", installed], check=True)
-
-    def run(program: str, *arguments: str | Path) -> str:
-        command = [installed / "bin" / program, *arguments]
-        return subprocess.run(command, cwd=tmp_path, env={}, stdout=subprocess.PIPE, text=True, check=True).stdout
-
-    is_compiled = "import keycluster.node.daemon.kms as node; print(node.IS_COMPILED, end='')"
-    run("pip", "install", "--no-index", "--find-links", wheels, "keycluster")
-    assert run("keycluster", "version").startswith("keycluster ")
-    assert run("python", "-c", is_compiled) == "True"
-    run("pip", "install", "--no-index", "--no-deps", "--force-reinstall", *wheels.glob("keycluster-*-any.whl"))
-    assert run("python", "-c", is_compiled) == "False"
 
 
 def test_users_get_ranges_and_developers_pins() -> None:

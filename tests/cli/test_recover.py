@@ -17,11 +17,11 @@ from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import SECOND
-from keycluster.node.config import ArchiveConfig
-from keycluster.node.consensus.peer_histories import read_reports
-from keycluster.node.membership.quorum_witness import saw_quorum_go
-from keycluster.node.system.environment import RealDisk, real_environment
-from tests.support.node.linked_regions import EAST, RECOVERY_KEY, operator_of, running_region
+from keycluster.node.common.system.environment import RealDisk, real_environment
+from keycluster.node.kms.config import ArchiveConfig
+from keycluster.node.kms.upkeep.consensus.peer_histories import read_reports
+from keycluster.node.kms.upkeep.membership.quorum_witness import saw_quorum_go
+from tests.support.node.kms.linked_regions import EAST, RECOVERY_KEY, operator_of, running_region
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

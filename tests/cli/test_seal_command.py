@@ -9,12 +9,12 @@ import pytest
 
 from keycluster.cli.main import main
 from keycluster.cli.region.config_check import check_config
-from keycluster.node.config import load_config
-from keycluster.node.seals.sealing import write_secrets
-from keycluster.node.seals.source import new_seal, opens
-from keycluster.node.settings.seals import SealConfig, SealKind
-from keycluster.node.storage.data_directory import lock_data
-from tests.support.node.identity.seals import BY_KEY_FILE, DISK, ENTROPY, SECRETS, TEXT, command_seal, key_file_seal
+from keycluster.node.common.seals.sealing import write_secrets
+from keycluster.node.common.seals.source import new_seal, opens
+from keycluster.node.common.settings.seals import SealConfig, SealKind
+from keycluster.node.kms.config import load_config
+from keycluster.node.kms.upkeep.data_directory import lock_data
+from tests.support.node.common.seals import BY_KEY_FILE, DISK, ENTROPY, SECRETS, TEXT, command_seal, key_file_seal
 
 FILE = Path("node.toml")
 CHANGE = ("seal", "change", "--config", str(FILE))

@@ -16,8 +16,8 @@ from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key, new_recovery_key
 from keycluster.cli.common.share_input import ShareSplitter
 from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
-from keycluster.node.identity.recovery_shares import WORDS, is_share, words_in
-from keycluster.node.system.environment import RealEntropy
+from keycluster.node.common.system.environment import RealEntropy
+from keycluster.node.kms.upkeep.identity.recovery_shares import WORDS, is_share, words_in
 
 ASK = """
 import os, sys

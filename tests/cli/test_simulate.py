@@ -14,7 +14,7 @@ import pytest
 
 from keycluster.cli.main import main
 from keycluster.cluster.types import SECOND
-from keycluster.node.system.descriptors import open_process
+from keycluster.node.common.system.descriptors import open_process
 from keycluster.simulations.campaign import worker
 from keycluster.simulations.campaign.origin import origin
 from keycluster.simulations.campaign.replay_file import ReplayFile

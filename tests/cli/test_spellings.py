@@ -18,10 +18,10 @@ def parse(line):
     return ROOT.parse_args(shlex.split(line))
 
 
-def test_help_lists_at_most_27_words():
+def test_help_lists_at_most_32_words():
     listed = re.findall(r"^  ([a-z][a-z-]+) ", ROOT.format_help(), re.MULTILINE)
     assert sorted(listed) == sorted(subcommands(ROOT))
-    assert len(listed) <= 27
+    assert len(listed) <= 32
 
 
 def test_no_two_commands_differ_by_a_plural():
@@ -47,8 +47,7 @@ def test_examples_in_help_parse():
         ("--dir a status --dir b", "status --dir b"),
         ("--dir node node create-token --az run", "node create-token --az run --dir node"),
         ("--dir d key tag -- k --json", "key tag --dir d -- k --json"),
-        ("node --json --config run", "node run --config run --json"),
-        ("backup --to verify", "backup create --to verify"),
+        ("node --json run --config run", "node run --config run --json"),
         ("backup --dir d verify f", "backup verify f --dir d"),
     ],
 )
@@ -66,6 +65,11 @@ def test_equivalent_lines(line, same):
         ("init", "did you mean `region init` or `hsm init`?"),
         ("backup verfy", "did you mean `backup verify`?"),
         ("backup --endpoints e region.backup", "unknown command 'region.backup'"),
+        ("node --config f", "unrecognized arguments: --config"),
+        ("backup --endpoints e --to p", "unrecognized arguments: --to"),
+        ("hsm node --config f", "unknown command 'node'"),
+        ("kubernetes-init", "unknown command 'kubernetes-init'; did you mean `kubernetes`?"),
+        ("kubernetes-kms", "unknown command 'kubernetes-kms'; did you mean `kubernetes`?"),
         ("backup verify f --force", "unrecognized arguments: --force"),
         ("dev --seed x", "unrecognized arguments: --seed x; did you mean `--seed-file`?"),
         ("key --lim 3 list", "unrecognized arguments: --lim"),

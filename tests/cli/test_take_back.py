@@ -18,14 +18,15 @@ from keycluster.cli.backup.take_back.lost_keys import KeyCopy, LostKey
 from keycluster.cluster.crypto.token import generation_of
 from keycluster.cluster.environment import ObjectStoreFailed
 from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.keys.grants import has_left_grants
-from keycluster.node.archive import rollback
-from keycluster.node.config import ArchiveConfig
-from keycluster.node.identity.access_keys import AccessKeySecret
-from keycluster.node.object_stores.directory_archive import DirectoryArchive
-from keycluster.node.system.environment import real_environment
-from tests.support.health.patient import WrongClock, patient_region
-from tests.support.node.region_in_process import client_of
+from keycluster.node.common.object_stores.directory_archive import DirectoryArchive
+from keycluster.node.common.system.environment import real_environment
+from keycluster.node.kms.config import ArchiveConfig
+from keycluster.node.kms.upkeep.archive import rollback
+from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret
+from tests.support.health.patient import Patient, WrongClock, patient_region
+from tests.support.node.kms.region_in_process import client_of
 from tests.support.region.archived_region import until_archived
 from tests.support.waiting import until
 
@@ -149,7 +150,8 @@ async def test_deleted_keys_come_back_under_load_and_another_domain_key(tmp_path
                 assert (await owner.verify(key_id=pair, signature=signed, **SIGNING)).signature_valid
             assert (region.stored("n2", key).policy, (await owner.list_grants(key_id=key)).grants) == (POLICY, ())
         for name in region.running:
-            await operator.at(name).deliver_audit_records()
+            while not (await operator.at(name).deliver_audit_records()).is_delivered:  # It gives up after 4 s.
+                pass
     files = tmp_path.rglob(f"AWSLogs/{TENANT}/CloudTrail/**/*.json.gz")
     records = [record for file in files for record in json.loads(gzip.decompress(file.read_bytes()))["Records"]]
     assert {one["requestParameters"]["keyId"] for one in records if one["eventName"] == "TakeBackKey"} == {pair, key}
@@ -204,6 +206,59 @@ async def test_both_sides_of_a_fork_decrypt(tmp_path, monkeypatch):
         for line in (take_back, from_file):
             await namesake.run(line, status=1)
             assert "another region" in namesake.errors
+
+
+async def test_keys_come_back_after_a_rollback_that_a_late_store_reveals(tmp_path, monkeypatch):
+    """Safety rule 6. The region has served meanwhile, so both sides have keys and materials that the other lacks."""
+
+    async def refuse(*_arguments, **_named):
+        raise ObjectStoreFailed("unreachable")
+
+    async with archived(tmp_path) as (patient, take_back):
+        region = patient.region
+        async with client_of(region, "n0") as client:
+            blobs = [await encrypted(client, key := await new_key(client))]
+        await region.stop("n0")
+        shutil.copytree(region.data("n0"), tmp_path / "before")
+        await region.start("n0")
+        async with client_of(region, "n0") as client:
+            blobs.append(await encrypted_after_rotation(region, client, key))
+            blobs.append(await encrypted(client, lost := await new_key(client)))
+            await until_archived(client)
+        await region.stop("n0")
+        shutil.rmtree(region.data("n0"))
+        shutil.move(tmp_path / "before", region.data("n0"))
+        with monkeypatch.context() as outage:
+            outage.setattr(DirectoryArchive, "_run", refuse)
+            await region.start("n0")
+            async with client_of(region, "n0") as client:
+                await client.rotate_key_on_demand(key_id=key, timeout=30)
+                later = [await new_key(client) for _ in range(20)]  # The log grows past the lost entries.
+        await region.until(lambda: load_region(region.node("n0").member.consensus.view).held_before)
+
+        await patient.run(take_back, status=1)  # The lost writes may have revoked this access key.
+        assert "rolled back" in patient.errors
+        await region.stop("n0")
+        recover = ["access-key", "recover", "--config", region.config_file("n0"), "--save", tmp_path / "new.json"]
+        await trio.run_process([sys.executable, "-m", "keycluster", *recover])
+        await region.start("n0")
+        saved = json.loads((tmp_path / "new.json").read_text())
+        access_key = AccessKeySecret(saved["access_key_id"], saved["secret_access_key"])
+        recovered = Patient(region, tmp_path, access_key)
+        async with client_of(region, "n0", access_key) as operator:
+            await until_archived(operator)
+            found = await listed(recovered, take_back)
+            assert {name: (one["Exists"], len(one["KeyMaterialIds"])) for name, one in found.items()} == {
+                key: (True, 1),
+                lost: (False, 1),
+            }
+            await recovered.run(f"{take_back} {key} {lost} --yes")  # Before the confirmation lets applications in.
+            await operator.confirm_restore(revocations_repeated=True)
+        async with client_of(region, "n0") as client:
+            await client.enable_key(key_id=lost)
+            blobs += [await encrypted(client, one) for one in (key, later[-1])]
+            assert [(await client.decrypt(ciphertext_blob=blob)).plaintext for blob in blobs] == [b"kept"] * 5
+        assert await listed(recovered, take_back) == {}
 
 
 @pytest.mark.parametrize(

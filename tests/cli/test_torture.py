@@ -72,7 +72,7 @@ def test_result_is_told_in_plain_english(
         torture.report.faults = Counter(crash=count)
         torture.report.failures += [Failure("currency", "why")] * count
 
-    monkeypatch.setattr("keycluster.simulations.torture.run.run_in", run_in)
+    monkeypatch.setattr("keycluster.cli.testing.torture_command.run_in", run_in)
     assert main(["test", "torture", "--dir", str(tmp_path)]) == 1
     lines = capsys.readouterr().out.splitlines()
     assert all(line.startswith(start) for line, start in zip(lines, told, strict=False))
@@ -87,7 +87,7 @@ def test_what_goes_on_is_told_where_there_is_no_terminal(
         for doing, faults, calls in (("faults", 0, 1), ("faults", 2, 30), ("judging", 2, 40)):
             progress(doing, 1.0, faults, calls)
 
-    monkeypatch.setattr("keycluster.simulations.torture.run.run_in", run_in)
+    monkeypatch.setattr("keycluster.cli.testing.torture_command.run_in", run_in)
     assert main(["test", "torture", "--dir", str(tmp_path)]) == 0
     told = capsys.readouterr().err.splitlines()
     assert told[1:] == ["torture: faults: 0 faults, 1 call", "torture: judging: 2 faults, 40 calls"]

@@ -8,14 +8,18 @@ from pathlib import Path
 import pytest
 import trio
 
+from keycluster.cli.common.trail_files import open_sources
 from keycluster.cli.main import main
 from keycluster.cluster.environment import Bucket
-from keycluster.node.audit_tools.reading.sources import DirectorySource, Span
-from keycluster.node.object_stores.bucket import S3Bucket
-from tests.support.context_on_memory import ACCOUNT
-from tests.support.node.audit_tools.checking.aws_cli import assert_valid, serving
-from tests.support.node.audit_tools.checking.small_trail import SmallTrail, logs
-from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
+from keycluster.node.common.object_stores.bucket import S3Bucket
+from keycluster.node.kms.audit.region_marks import REGION_MARKS
+from keycluster.trail.checking.account_export import trail_contents
+from keycluster.trail.checking.files import TrailFiles
+from keycluster.trail.reading.sources import DirectorySource, Span
+from tests.support.context_on_memory import ACCOUNT, REGION
+from tests.support.node.common.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
+from tests.support.trail.checking.aws_cli import assert_valid, serving
+from tests.support.trail.checking.small_trail import SmallTrail, logs
 
 PLACE = Bucket("trail", "kms")
 
@@ -33,6 +37,8 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]
     """A trail in a directory, and the address of a server that has it in a bucket."""
     trail = SmallTrail(tmp_path_factory.mktemp("trail"))
     trio.run(trail.make)
+    (marks := trail.folder / REGION_MARKS / REGION).mkdir(parents=True)
+    (marks / "mark.txt").write_text("mark")
     with moto_server(PLACE.name, "empty") as address:
         trio.run(deliver, trail.folder, address)
         yield trail.folder, address
@@ -45,6 +51,21 @@ def folder(made: tuple[Path, str], monkeypatch: pytest.MonkeyPatch) -> Path:
     for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": made[1]}.items():
         monkeypatch.setenv(name, value)
     return made[0]
+
+
+@pytest.mark.slow
+def test_an_export_has_the_same_files_and_none_whose_name_leads_outside(folder: Path) -> None:
+    """The bucket has the digests' signatures only as metadata."""
+
+    def contents(place, *planted):
+        with open_sources([place]) as sources:
+            files = TrailFiles(sources, accounts=[ACCOUNT])
+            files.names = [*files.names, *planted]
+            return dict(trail_contents(files, REGION, ACCOUNT, skip=()))
+
+    found = contents(PLACE, f"AWSLogs/{ACCOUNT}/CloudTrail/{REGION}/../../../../../x.json.gz")
+    assert found == contents(folder)
+    assert found.keys() == {str(path.relative_to(folder)) for path in (folder / "AWSLogs" / ACCOUNT).rglob("*.json*")}
 
 
 @pytest.mark.slow
@@ -115,7 +136,7 @@ def test_what_is_missing_is_named(
     """The error is one line, with exit status 2."""
     if missing == "obstore":
         monkeypatch.setitem(sys.modules, "obstore", None)  # type: ignore[arg-type]  # This makes its import fail.
-        monkeypatch.delitem(sys.modules, "keycluster.node.object_stores.bucket", raising=False)
+        monkeypatch.delitem(sys.modules, "keycluster.node.common.object_stores.bucket", raising=False)
     elif missing:
         monkeypatch.delenv(missing)
     assert main(command.split()) == 2

@@ -500,6 +500,86 @@ def test_node_is_not_called_silent_for_a_held_up_loop(run: Run, monkeypatch: pyt
     run(body)
 
 
+class BatchingNodeStream:
+    """A node that responds to all requests in flight together. Like asyncio's sockets, it sends and then yields."""
+
+    def __init__(self) -> None:
+        self.sent = 0
+        self._buffered: list[AnyRequest] = []
+        self._unanswered: list[AnyRequest] = []
+
+    @property
+    def has_output(self) -> bool:
+        return bool(self._buffered)
+
+    def write_nowait(self, frame: bytes) -> None:
+        self._buffered += frames.decode_requests(frame[4:])
+
+    async def flush(self) -> None:
+        self.sent += len(self._buffered)
+        self._unanswered += self._buffered
+        self._buffered = []
+        await anyio.lowlevel.checkpoint()
+
+    async def receive(self) -> bytes:
+        await anyio.wait_all_tasks_blocked()
+        requests, self._unanswered = self._unanswered, []
+        return frames.encode_replies([frames.Reply(request.id, False, EMPTY) for request in requests])
+
+    async def aclose(self) -> None:
+        return
+
+
+def test_queued_calls_are_sent_before_answered_callers_run() -> None:
+    """Otherwise the node and the client would take turns. Only asyncio runs tasks in the order of their wake-ups."""
+    limit, stream, sent = 3 * frames.REQUESTS_PER_BATCH, BatchingNodeStream(), []
+
+    async def call(connection: connection_module.Connection) -> None:
+        await connection.ask("Encrypt", EMPTY, request_id=None, deadline=anyio.current_time() + 60)
+        sent.append(stream.sent)
+
+    async def body() -> None:
+        welcome = frames.Welcome(bytes(32), frames.FRAME_BYTES_MAX, limit)
+        connection = connection_module.Connection(stream, welcome, current_runtime(), in_flight_max=limit)
+        async with anyio.create_task_group() as group:
+            group.start_soon(connection.run)
+            async with anyio.create_task_group() as callers:
+                for _ in range(2 * limit):
+                    callers.start_soon(call, connection)
+            connection.close()
+
+    anyio.run(body, backend="asyncio")
+    assert set(sent) == {2 * limit}
+
+
+def test_queued_calls_stay_unsent_once_the_node_is_closing(run: Run) -> None:
+    """A write that was sent has an unknown outcome."""
+    stream, were_sent = BatchingNodeStream(), []
+    closing = frames.Reply(0, True, frames.Failure("ThrottlingException", "Rate exceeded", True))
+
+    async def receive() -> bytes:
+        await anyio.wait_all_tasks_blocked()
+        return frames.encode_replies([frames.Reply(1, False, EMPTY), closing])
+
+    async def call(connection: connection_module.Connection) -> None:
+        try:
+            await connection.ask("DisableKey", EMPTY, request_id=None, deadline=anyio.current_time() + 60)
+        except connection_module.ConnectionLost as lost:
+            were_sent.append(lost.was_sent)
+
+    async def body() -> None:
+        stream.receive = receive
+        welcome = frames.Welcome(bytes(32), frames.FRAME_BYTES_MAX, 1)
+        connection = connection_module.Connection(stream, welcome, current_runtime(), in_flight_max=1)
+        async with anyio.create_task_group() as group:
+            group.start_soon(connection.run)
+            for _ in range(3):
+                group.start_soon(call, connection)
+
+    run(body)
+    assert were_sent == [False, False]
+
+
 class SlowNodeStream:
     """A node that responds to one request every `SECONDS`, in order."""
 

@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec import Raw
 from msgspec.structs import replace
 
+from keycluster.client.connection import SIGN_OF_LIFE
 from keycluster.client.credentials import Credentials
 from keycluster.client.endpoints import Endpoints, NodeAddress
 from keycluster.client.envelope.format import Suite
@@ -24,7 +25,7 @@ from tests.support.client.loops import Run
 class MemoryNode:
     """A deterministic node and a stream to it. `said` has everything that the client sent.
 
-    Requests are recorded without their remaining milliseconds, because real time passes here.
+    Real time passes here, so pings are left out, and so are a request's number and its remaining milliseconds.
     """
 
     certificate = b"certificate"
@@ -52,8 +53,9 @@ class MemoryNode:
     async def flush(self) -> None:
         content, self._output = self._output, b""
         for body in self._splitter.feed(content):
-            timeless = [replace(request, deadline_ms=0) for request in _requests(body)]
-            self.said.append(timeless or body)
+            requests = _requests(body)
+            timeless = [replace(one, id=0, deadline_ms=0) for one in requests if one.operation != SIGN_OF_LIFE]
+            self.said += timeless if requests else [body]
             self._answers.append(self._answer(body))
             self._came.set()
 

@@ -195,9 +195,10 @@ def test_no_node_at_all_is_told_on_entry(run: Run, region_of: RegionOf) -> None:
     async def body() -> None:
         async with region_of(2) as region:
             client = region.client(timeout=0.5 + REFUSAL_SECONDS)
-        with pytest.raises(errors.NodesUnreachable, match=r"node-1: connecting failed.*node-2: connecting failed"):
+        with pytest.raises(errors.NodesUnreachable, match=r"node-1: connecting failed.*node-2: connecting") as raised:
             async with client:
                 pytest.fail("opened")
+        assert "('" not in str(raised.value), "it quotes an address as a Python tuple"
 
     run(body)
 

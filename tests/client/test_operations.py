@@ -16,14 +16,24 @@ from keycluster.client import errors as client_errors
 from keycluster.client import operations as client_operations
 from keycluster.client.calls import Operation
 from keycluster.client.key_client import KeyClient, RegionOperations
-from keycluster.cluster.wire import access, admin, custody, hsm_clusters, nodes, operations, trail
+from keycluster.cluster.wire import (
+    access,
+    admin,
+    custody,
+    dry_runs,
+    hsm_clusters,
+    key_materials,
+    nodes,
+    operations,
+    trail,
+)
 from keycluster.cluster.wire import errors as wire_errors
 
 R = typing.TypeVar("R")
 
 TYPES: dict[str, type[msgspec.Struct]] = {
     name: kind
-    for module in (operations, admin, custody, hsm_clusters, access, nodes, trail)
+    for module in (operations, admin, custody, hsm_clusters, access, key_materials, dry_runs, nodes, trail)
     for name, kind in vars(module).items()
     if inspect.isclass(kind) and issubclass(kind, msgspec.Struct)
 }

@@ -1,4 +1,4 @@
-"""`paginate` follows each kind of cursor. tests/region/test_sync_client.py uses it against a region."""
+"""`paginate` follows each kind of cursor. tests/region/clients/test_sync_client.py uses it against a region."""
 
 from types import SimpleNamespace
 

@@ -1,7 +1,12 @@
 """The client's background tasks behave like the application's own."""
 
+import asyncio
 import subprocess
 import sys
+
+import pytest
+
+from keycluster.client.runtime import current_runtime
 
 INTERRUPTED_IN_BACKGROUND = """
 import signal, trio
@@ -48,3 +53,22 @@ def test_a_closed_client_that_lives_until_the_exit_causes_no_resource_warning() 
     command = [sys.executable, "-W", "always::ResourceWarning", "-c", CLOSED_BEFORE_EXIT]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
     assert done.stderr == ""
+
+
+def test_a_waiter_may_be_set_after_its_task_was_cancelled() -> None:
+    """A response can arrive before the cancelled caller has run again."""
+
+    async def body() -> None:
+        waiter = current_runtime().new_waiter()
+
+        async def wait() -> None:
+            await waiter.wait()
+
+        task = asyncio.create_task(wait())
+        await asyncio.sleep(0)
+        task.cancel()
+        waiter.set()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    asyncio.run(body())

@@ -75,7 +75,7 @@ def test_writes_avoid_a_cut_off_node_until_it_serves_a_read(run, region_of, monk
             await succeed(lambda: client.create_key(timeout=0.2), tasks)
             for _ in range(5):
                 await client.describe_key(key_id="k")
-                await client._call(reading("NodeStatus", Shape), Shape(), None)
+                await client._call(reading("NodeStatus", lambda: Shape), Shape(), None)
                 await client.create_key()
             first.handler = echo
             await client.describe_key(key_id="k")

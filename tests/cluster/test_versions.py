@@ -1,6 +1,10 @@
 """Extensible structures: a value keeps the encoding that an older release gave it."""
 
-from typing import Annotated, Any, ClassVar
+import re
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, TypeAliasType, get_args, get_origin, get_type_hints
 
 import msgspec
 import pytest
@@ -8,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Struct
 
+import keycluster
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.versions import FIRST, Since, encode, version_of
 
@@ -112,3 +117,48 @@ def test_fields_stand_in_the_order_of_their_versions(make: Any) -> None:
     made = make()
     with pytest.raises(InvariantBroken):
         encode(made(**dict.fromkeys(made.__struct_fields__, 0)))
+
+
+def _stored_types() -> Iterator[type[Struct]]:
+    """Yields the array-like structs of `cluster/`, and of each module in `node/` that uses `versions.py`."""
+    package = Path(keycluster.__file__).parent
+    uses_versions = re.compile(r"^from keycluster\.cluster\b.*\bversions\b", re.MULTILINE)
+    versioned = (path for path in (package / "node").rglob("*.py") if uses_versions.search(path.read_text()))
+    for path in (*(package / "cluster").rglob("*.py"), *versioned):
+        name = ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(".__init__")
+        for kind in list(vars(import_module(name)).values()):
+            if isinstance(kind, msgspec.StructMeta) and kind.__struct_config__.array_like:
+                yield kind
+
+
+def _aliases(hint: Any, seen: set[type]) -> Iterator[str]:
+    """Yields the names of the `type` aliases in a hint, and in the structs that it reaches."""
+    origin = get_origin(hint) or hint
+    if isinstance(origin, TypeAliasType):
+        yield origin.__name__
+    elif isinstance(origin, msgspec.StructMeta) and origin not in seen:
+        seen.add(origin)
+        for name, field in get_type_hints(origin, include_extras=True).items():
+            yield from (f"{origin.__name__}.{name}: {alias}" for alias in _aliases(field, seen))
+    for argument in get_args(hint):
+        yield from _aliases(argument, seen)
+
+
+def test_stored_types_have_no_type_aliases() -> None:
+    """`encode` and `version_of` don't see through a `type` statement, so one would change the stored bytes."""
+    seen = set[type]()
+    assert [alias for kind in _stored_types() for alias in _aliases(kind, seen)] == []
+    assert {"cluster", "node"} <= {kind.__module__.split(".")[1] for kind in seen}
+
+
+type Hidden = Part
+type Several[T] = tuple[T, ...]
+
+
+class Aliased(Struct, frozen=True, array_like=True):
+    nested: tuple[Hidden | None, ...]
+    generic: Annotated[Several[Part], Since(2)] = ()
+
+
+def test_type_aliases_are_found_at_any_depth() -> None:
+    assert list(_aliases(tuple[Aliased, ...], set())) == ["Aliased.nested: Hidden", "Aliased.generic: Several"]

@@ -24,7 +24,9 @@ def with_scope(site, scope):
 
 def test_the_pages_offer_each_scope_what_the_region_allows_it():
     names = {step: f"{step.title()}Account{'s' * (step in ('list', 'resume'))}" for step in SCOPES}
-    assert {step: set(OPERATIONS[name].scopes) for step, name in names.items()} == {
+    names["limit"] = "SetAccountQuota"
+    # The scope custody gets the pages of daily.
+    assert {step: set(OPERATIONS[name].scopes) - {"custody"} for step, name in names.items()} == {
         step: set(scopes) for step, scopes in SCOPES.items()
     }
 
@@ -44,7 +46,7 @@ def test_an_account_is_created_suspended_closed_and_resumed(site):
     review = view.submit("Review the closure", days="7")
     assert any(site.operator.id in warning for warning in review.warnings)
     view = review.confirm()
-    assert all(text in view.text for text in ("State Closing", "Not yet deleted", "backup files"))
+    assert all(text in view.text for text in ("State Closing", "Not yet deleted", "Not checked copies"))
     assert "State Active" in view.follow("Resume").confirm().text
     assert customer.list_keys().keys
 
@@ -86,7 +88,7 @@ def test_a_limited_scope_gets_its_own_steps(site, scope):
         assert browser.post(f"{view.path}/suspend").status == 403
         return
     if scope == "accounts":
-        assert view.follow("Suspend").confirm().status == 403
+        assert view.follow("Suspend").status == 403
         assert "shown only once" in listed.follow("Create account").submit("Review", name="scoped").confirm().text
         view = browser.get(f"/accounts/id/{site.operator.client.list_accounts(name='scoped').accounts[0].account}")
     view = view.follow("Suspend").confirm()

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from keycluster import errors
-from keycluster.node.audit.removals import FOR_SPACE, MINUTE_FORMAT, REMOVED, Removal
+from keycluster.node.kms.audit.removals import FOR_SPACE, MINUTE_FORMAT, REMOVED, Removal
 from tests.support.policy_region import allow, deny, policy
-from tests.support.region.delivered_events import delivered
+from tests.support.region.delivered_events import delivered, settle
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -61,8 +61,10 @@ def test_a_denied_call_links_to_its_record_and_explanation(used):
         "principal": [f"arn:aws:iam::{account.id}:user/alice"],
         "action": ["kms:Encrypt"],
         "resource": [key.arn],
-        "context": [f"a={SCRIPT}"],
-        "condition": ["aws:SecureTransport=true", "aws:SourceIp=127.0.0.1"],
+        "context_key": ["a"],
+        "context_value": [SCRIPT],
+        "condition_key": ["aws:SecureTransport", "aws:SourceIp"],
+        "condition_value": ["true", "127.0.0.1"],
     }
 
 
@@ -93,11 +95,12 @@ def test_timeline_and_exports_cover_all_matches(used):
     records = json.loads(browser.get(f"/audit/export?{query}&format=json").response.text)["Records"]
     assert len(records) >= 52
     assert len(browser.get(f"/audit/export?{query}").response.text.splitlines()) == len(records) + 1
-    assert f"{len(records)} events from" in browser.fragment(f"/audit/timeline?{query}").text
+    assert f"{len(records)} calls from" in browser.fragment(f"/audit/timeline?{query}").text
 
 
-def test_usage_and_verification(used):
-    _, key, browser = used
+def test_usage_and_verification(site, used):
+    account, key, browser = used
+    settle(site.operator.client, account.client)
     view = wait_for(lambda: (view := browser.get("/usage")).rows("Usage by key") and view)
     assert view.rows("Usage by key")[0][0] == key.key_id
     assert f"{key.key_id},Encrypt," in browser.get("/usage/export?by=key").response.text

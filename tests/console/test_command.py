@@ -68,7 +68,7 @@ def test_it_serves_tls_from_a_file_without_credentials(site, tmp_path):
     ],
 )
 def test_a_wrong_option_is_explained(site, capsys, monkeypatch, arguments, message):
-    monkeypatch.setattr("keycluster.client.system.disable_core_dumps", lambda: None)
+    monkeypatch.setattr("keycluster.cli.console_command.disable_core_dumps", lambda: None)
     assert main(["console", "--endpoints", str(site.region.endpoints_file), *arguments.split()]) in (1, 2)
     assert message in capsys.readouterr().err
 

@@ -3,16 +3,22 @@
 import csv
 import io
 import re
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 
 from keycluster import errors
-from tests.support.console.company import company_of
+from keycluster.cli.main import main
+from keycluster.node.kms.audit.copies import COPIES_MAX
+from tests.support.console.company import company_of, session_of
 from tests.support.console.crawler import crawl, fill_account, route_of
 from tests.support.console.site import console_site
+from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, deny, policy
-from tests.support.region.delivered_events import delivered
+from tests.support.region.delivered_events import delivered, settle
 from tests.support.region.dev_region import dev_region
 from tests.support.waiting import wait_for
 
@@ -31,10 +37,21 @@ def loaded(view, start):
     )
 
 
+def number(text):
+    return int(re.search(r"[\d,]+", text)[0].replace(",", ""))
+
+
+def cells_of(view, table):
+    tables = view.dom.all(css_class="table", aria_label=table)
+    return [row.all("td") for each in tables for row in each.all("tbody")[0].all("tr")]
+
+
 def events_behind(view, link):
     view, count = view.browser.get(link.attributes["href"]), 0
     while True:
-        count += len(view.rows("Events"))
+        while "Searching the records until" in view.text:  # A slow search returns no event yet, and the page goes on.
+            view = loaded(view, "/audit/more")
+        count += sum(number(row[1]) if "calls" in row[1] else 1 for row in view.rows("Events"))
         if "Older events" not in view.text:
             return count
         view = view.follow("Older events")
@@ -55,11 +72,11 @@ def test_each_row_of_the_totals_opens_what_it_counts(site, company, chosen):
         "errors": {"result": "error"},
     }.get(chosen, {})
     totals = loaded(site.log_in(account.root).get("/audit", view="callers", **filters), "/audit/callers")
-    rows = [row.all("td") for body in totals.dom.all("tbody") for row in body.all("tr")]
-    counted = [(cells[0], cells[2]) for cells in rows] + [(cells[3], cells[3]) for cells in rows]
-    links = [(cell.all("a")[0], int(number.text)) for cell, number in counted if cell.all("a")]
-    assert len({link.attributes["href"] for link, _ in links}) == len(links) >= 2
-    assert [events_behind(totals, link) for link, _ in links] == [number for _, number in links]
+    rows = cells_of(totals, "Callers")
+    links = [link for cells in rows for link in cells[2].all("a")]
+    assert len({link.attributes["href"] for link in links}) == len(links) >= 2
+    links += [link for cells in rows for link in cells[3].all("a")]
+    assert [events_behind(totals, link) for link in links] == [number(link.text) for link in links]
 
 
 def test_a_timelines_columns_open_only_the_searched_period(site, company):
@@ -115,6 +132,134 @@ def test_later_changes_are_later_than_the_denial(site):
     delivered(site.operator.client, account.client, operation="Encrypt")
     view = site.log_in(account.root).get("/audit", operation="Encrypt").follow("Why?")
     assert not view.follow("Later changes to the policy").rows("Events")
+
+
+def test_later_changes_are_those_of_the_denying_policy(site):
+    account, document = site.new_account(), policy(deny("kms:ListKeys"))
+    alice, iam = account.user("alice", deny("kms:ListKeys")), account.client.iam
+    with pytest.raises(errors.AccessDeniedException):
+        site.client(alice).list_keys()
+    settle(site.operator.client, account.client)
+    account.user("bob", deny("kms:ListKeys"))  # His policy has the same name.
+    iam.get_user_policy(user_name="alice", policy_name="own")
+    iam.put_user_policy(user_name="alice", policy_name="own", policy_document=document)
+    delivered(site.operator.client, account.client, 3, operation="iam:PutUserPolicy")
+    why = site.log_in(account.root).get("/audit", operation="ListKeys", result="error").follow("Why?")
+    changes = why.follow("Later changes to this user's policies").rows("Events")
+    assert [(row[1], set(row[3].split())) for row in changes] == [("iam:PutUserPolicy", {"user/alice", "policy/own"})]
+
+
+def share_keys(site, account, key, user):
+    """Each account uses the other's key, and `user` does so through the partner's role too. Returns the calls."""
+    partner = site.new_account()
+    theirs = partner.client.create_key().key_metadata.arn
+    for owner, guest, shared in ((account, partner, key), (partner, account, theirs)):
+        owner.client.put_key_policy(key_id=shared, policy=policy(allow("kms:*", owner.id), allow("kms:*", guest.id)))
+    iam, trusted = partner.client.iam, trust_policy({"AWS": account.id})
+    role = iam.create_role(role_name="guest", assume_role_policy_document=trusted).role.arn
+    iam.put_role_policy(role_name="guest", policy_name="p", policy_document=policy(allow("kms:Encrypt")))
+    guest, own = site.client(session_of(site, user, role, "visit")), site.client(user)
+    return [(guest, key), (own, theirs), (own, key), (partner.client, key)]
+
+
+@pytest.fixture(scope="class")
+def busy(site):
+    """A company whose calls go on, and are delivered, while its pages are read."""
+    account, keys, leaked = company_of(site)
+    key = account.client.describe_key(key_id=keys[0]).key_metadata.arn
+    stranger = site.new_account().client
+    calls = [*share_keys(site, account, key, leaked), (site.client(account.user("intern")), key)]
+    for _ in range(2 * COPIES_MAX + 5):  # Enough even if the limit's minute ends meanwhile.
+        with suppress(errors.AccessDeniedException):
+            stranger.encrypt(key_id=key, plaintext=b"x")
+
+    def has_counted_refusals():
+        site.operator.client.deliver_audit_records()
+        time.sleep(2)
+        return account.client.lookup_events(operation="RefusedRequests").events
+
+    wait_for(has_counted_refusals, seconds_max=180)
+    stopped = threading.Event()
+
+    def call_each():
+        for client, target in calls:
+            with suppress(errors.AccessDeniedException):
+                client.encrypt(key_id=target, plaintext=b"x")
+
+    def load():
+        while not stopped.wait(0.3):
+            site.operator.client.deliver_audit_records()
+            call_each()
+
+    account.client.list_key_materials(key_id=key)  # It needs a KMS action, but isn't billed.
+    call_each()
+    settle(site.operator.client, account.client)
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(load)
+        try:
+            time.sleep(1)
+            yield account
+        finally:
+            stopped.set()
+        running.result()
+
+
+def check_counts(site, account, view, counts):
+    """Takes links with their numbers' texts. It follows them once the calls that were under way are delivered."""
+    settle(site.operator.client, account.client)
+    found = [(text, events_behind(view, link), link.attributes["href"]) for link, text in counts]
+    assert [each for each in found if "at least" not in each[0] and each[1] != number(each[0])] == []
+    assert [each for each in found if each[1] < number(each[0])] == []
+
+
+class TestUnderLoad:
+    def test_usage(self, site, busy):
+        view = usage(site.log_in(busy.root))
+        rows = [cells for cells in cells_of(view, "Usage by key") if cells[0].all("a")]
+        counts = [(cells[0].all("a")[0], cells[2].text) for cells in rows]
+        counts += [(link, link.text) for cells in rows for link in cells[3].all("a")]
+        check_counts(site, busy, view, counts)
+        assert (len(rows), len(counts)) == (3, 4)
+        assert "at least" not in view.text
+
+    def test_totals_by_caller(self, site, busy):
+        view = loaded(site.log_in(busy.root).get("/audit", view="callers"), "/audit/callers")
+        rows = [cells for table in ("Callers", "Later calls") for cells in cells_of(view, table) if cells[0].all("a")]
+        counts = [(cells[0].all("a")[0], cells[2].text) for cells in rows]
+        check_counts(site, busy, view, counts + [(link, link.text) for cells in rows for link in cells[3].all("a")])
+        assert any("RefusedRequests" in row[1] for row in view.rows("Callers"))
+        assert not any("at least" in row[2] for row in view.rows("Callers"))
+
+    def test_timeline(self, site, busy):
+        since = time.strftime("%Y-%m-%dT%H:%M", time.gmtime(time.time() - 1_800))
+        view = loaded(site.log_in(busy.root).get("/audit", **{"from": since}), "/audit/timeline")
+        counts = []
+        for link in view.dom.all("a"):
+            label = link.attributes["aria-label"].partition(": ")[2]
+            total = sum(map(number, label.split(", ")))
+            counts.append((link, f"at least {total}" if "at least" in label else str(total)))
+        check_counts(site, busy, view, counts)
+        assert counts
+
+    def test_review(self, site, busy, capsys):
+        browser = site.log_in(busy.root)
+        browser.get("/review/start")
+        view = wait_for(lambda: view if "Run again" in (view := browser.get("/review")).text else None)
+        links = view.dom.all(css_class="findings")[0].all("a")
+        counts = {link.all("span")[0].text: number(link.all("strong")[0].text) for link in links}
+        assert [len(browser.get(link.attributes["href"]).rows()) for link in links] == list(counts.values())
+        assert (counts["Permanent access keys"], counts["Shared keys"]) == (4, 1)
+        options = ["--account", busy.id, "--credential-days", "0", "--endpoints", str(site.region.endpoints_file)]
+        for arguments in (options, ["--all-accounts", *options[2:]]):
+            main(["account", "review", *arguments])
+            found = re.search(r"^Old access keys: .*(\n  .*)*", capsys.readouterr().out, re.MULTILINE)
+            title, *lines = found[0].splitlines()
+            assert number(title) == len(lines) >= 4
+
+
+def test_time_fields_accept_seconds_and_whole_minutes(site, company):
+    fields = site.log_in(company[0].root).get("/audit").dom.all("input", type="datetime-local")
+    assert [field.attributes.get("step") for field in fields] == ["1", "1"]
 
 
 @pytest.mark.parametrize("extent", ["links", pytest.param("all pages", marks=pytest.mark.nightly)])

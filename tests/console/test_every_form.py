@@ -94,6 +94,9 @@ def test_every_form_works_with_only_its_required_fields(site):
             assert result.status == 200, result
             result = browser.get(f"{result.path}/connect").confirm()
             submitted.add(route_of("POST", name[1][1].replace("disconnect", "connect")))
+        if name[1][1].endswith("/import"):  # Only now is there imported material.
+            result = result.follow("Delete material").confirm()
+            submitted.add(route_of("POST", name[1][1].replace("import", "delete-material")))
         if name[1][1].endswith("/replicate"):  # test_regions.py has a link to replicate over.
             assert "no active link" in result.text, result
         elif result.status != 200:

@@ -12,11 +12,24 @@ from keycluster.cli.tree import build_parser
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from tests.support.console.crawler import HOSTILE, MARK, ROUTES, crawl, fill_account, route_of
+from tests.support.console.operated import add_operator, add_trust_anchor
 from tests.support.console.site import console_site
+from tests.support.key_material import RSA_AES, wrap
 from tests.support.policy_region import allow, deny, policy
 from tests.support.region.dev_region import DevRegion
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+def import_into_new_key(client):
+    key = client.create_key(origin="EXTERNAL").key_metadata.key_id
+    given = client.get_parameters_for_import(key_id=key, wrapping_algorithm=RSA_AES, wrapping_key_spec="RSA_2048")
+    client.import_key_material(
+        key_id=key,
+        import_token=given.import_token,
+        encrypted_key_material=wrap(bytes(32), given.public_key),
+        expiration_model="KEY_MATERIAL_DOES_NOT_EXPIRE",
+    )
 
 
 @pytest.fixture(scope="module")
@@ -29,6 +42,9 @@ def full(tmp_path_factory):
             store = client.describe_custom_key_stores().custom_key_stores[0].custom_key_store_id
             client.update_custom_key_store(custom_key_store_id=store, new_custom_key_store_name=HOSTILE)
             fill_account(site, site.operator)
+            import_into_new_key(client)
+            add_operator(site, HOSTILE)
+            add_trust_anchor(site.operator, f"<x-injected>{MARK}")
             client.create_account(name=f"active-{MARK}")
             client.close_account(account=client.create_account(name=f"closing-{MARK}").account)
             client.set_guardrail(

@@ -49,7 +49,7 @@ def test_a_newcomer_gives_a_user_access_to_a_key_and_takes_it_away(site, browser
     user = checked(confirmation.submit("Deactivate access key"))
     assert user.rows("Access keys")[0][1] == "Inactive"
     user = checked(checked(user.follow("Activate")).submit("Activate access key"))
-    assert "The user still has" in checked(user.follow("Delete user"), 400).text
+    assert "must delete access keys first" in checked(user.follow("Delete user"), 400).text
     user = checked(checked(user.follow("Delete key")).submit("Delete access key"))
     user = checked(checked(user.follow("Delete")).submit("Delete policy"))
     assert "No users yet" in checked(checked(user.follow("Delete user")).submit("Delete user")).text

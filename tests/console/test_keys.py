@@ -33,7 +33,7 @@ def create(browser, **fields):
 
 def test_a_keys_life(site, account, browser):
     assert "No keys yet" in checked(browser.get("/keys")).text
-    view = create(browser, alias="app", description="-x <b>", tags="team=shop\n")
+    view = create(browser, alias="app", description="-x <b>", tag_key="team", tag_value="shop")
     assert view.commands[0] == (
         "keycluster --region us-east-1 key create --alias alias/app --description='-x <b>' --tag team=shop"
     )
@@ -75,13 +75,35 @@ def test_a_keys_life(site, account, browser):
 
 
 @pytest.mark.parametrize(
-    "fields", [{"alias": "taken"}, {"alias": "a b"}, {"alias": "aws/s3"}, {"tags": "team"}], ids=str
+    "fields", [{"alias": "taken"}, {"alias": "a b"}, {"alias": "aws/s3"}, {"tag_value": "shop"}], ids=str
 )
 def test_a_mistake_in_the_form_creates_nothing_and_keeps_the_input(account, browser, fields):
     create(browser, alias="taken")
     view = checked(browser.get("/keys/new").submit("Create key", description="kept", **fields), 400)
-    assert view.dom.all("input", name="description")[0].attributes["value"] == "kept"
+    assert view.dom.all("textarea", name="description")[0].text == "kept"
     assert len(account.client.list_keys().keys) == 1
+
+
+def test_old_material_is_disabled_and_enabled(site, account, browser):
+    client, here = account.client, create(browser).path
+    key_id = here.rpartition("/")[2]
+    client.rotate_key_on_demand(key_id=key_id)
+    client.encrypt(key_id=key_id, plaintext=b"x")
+    client.rotate_key_on_demand(key_id=key_id)
+    delivered(site.operator.client, client, 1, key=key_id, operation="Encrypt")
+    view = checked(checked(browser.get(f"{here}/material").follow("Disable material")).submit("Disable material"))
+    review = checked(view.follow("Disable material"))
+    assert ":root has used it in the last 30 days: Encrypt." in review.text
+    assert "--accept-risk recent-use" in review.commands[0]
+    view = checked(review.submit("Disable material despite recent use"))
+    rows = view.rows("Rotation history")
+    assert [row[1] for row in rows] == ["Non current Disabled", "Non current Disabled", "Current"]
+    assert [row[4].split()[0] for row in rows] == ["None", "Encrypt,", "None"]
+    assert "material=" in str(checked(view.follow("Callers")).response.url)
+    checked(checked(view.follow("Enable material")).confirm())
+    assert [bool(one.disabled_date) for one in client.list_key_materials(key_id=key_id).materials] == [0, 1, 0]
+    for step in ("disable", "enable"):
+        assert checked(browser.get(f"{here}/{step}-material", material_id="abc"), 400)
 
 
 def test_imported_and_multi_region_keys(browser):
@@ -106,28 +128,33 @@ def test_searches_and_pages(account, browser, monkeypatch):
         return sorted(row[0].split()[0] for row in checked(browser.get("/keys").submit("Search", **query)).rows("Keys"))
 
     assert found(q="PAY") == ["alias/pay-1", "alias/pay-2"]
-    assert found(q=arns[2]) == found(tag="team=other") == ["alias/other"]
+    assert found(q=arns[2]) == found(tag_key="team", tag_value="other") == ["alias/other"]
     assert found(state="Disabled") == ["alias/pay-2"]
     assert found(origin="EXTERNAL") == checked(browser.get("/keys").follow("AWS managed")).rows() == []
     assert len(browser.get("/keys").follow("Next page").rows("Keys")) == 1
 
 
 def test_a_user_sees_only_the_parts_that_they_may_read(site, account, browser):
-    here = create(browser, alias="hidden-alias", description="hidden-text", tags="hidden-tag=1").path
+    here = create(browser, alias="hidden-alias", description="hidden-text", tag_key="hidden-tag").path
     user = site.log_in(account.user("few", allow(["kms:ListKeys", "kms:Encrypt"])))
-    for path in ("/keys", here, f"{here}/grants", f"{here}/material", f"{here}/disable", f"{here}/try"):
+    for path in ("/keys", here, f"{here}/grants", f"{here}/material", f"{here}/try"):
         assert "hidden-" not in checked(user.get(path)).text
-    assert user.get("/keys", q="hidden").rows() == user.get("/keys", tag="hidden-tag").rows() == []
+    assert "hidden-" not in checked(user.get(f"{here}/disable"), 403).text
+    disabler = site.log_in(account.user("off", allow("kms:DisableKey")))
+    assert "hidden-" not in checked(disabler.get(f"{here}/disable")).text
+    assert user.get("/keys", q="hidden").rows() == user.get("/keys", tag_key="hidden-tag").rows() == []
     assert "Ciphertext" in checked(user.get(f"{here}/try").submit("Encrypt", message="x")).text
     assert site.log_in(account.user("none")).get("/keys").submit("Open", key=here.rpartition("/")[2]).path == here
     assert site.log_in(site.new_account().root).get(here).status == 404
 
 
 def test_encryption_is_tried_without_plaintext_in_a_url_or_command(browser):
-    view = checked(create(browser).follow("Try").submit("Encrypt", message="top secret", context="a=b"))
+    view = checked(
+        create(browser).follow("Try").submit("Encrypt", message="top secret", context_key="a", context_value="b")
+    )
     assert "secret" not in f"{view.response.url} {view.commands}"
     assert "Plaintext top secret" in checked(view.submit("Decrypt", message="")).text
-    assert "encryption context" in checked(view.submit("Decrypt", context=""), 400).text
+    assert "encryption context" in checked(view.submit("Decrypt", context_key="", context_value=""), 400).text
     assert "not valid Base64" in checked(view.submit("Decrypt", ciphertext="é"), 400).text
 
 
@@ -147,12 +174,14 @@ def test_a_grant_gives_access_until_it_is_revoked(site, account, browser):
     assert (
         "at least one" in checked(key.follow("Grants").submit("Create grant", grantee="alice", operation=[]), 400).text
     )
-    view = checked(key.follow("Grants").submit("Create grant", grantee="user/alice", context="a=b").confirm())
+    view = checked(
+        key.follow("Grants").submit("Create grant", grantee="user/alice", context_key="a", context_value="b").confirm()
+    )
     assert "Checked: user/alice has this access" in view.text
-    assert user.post(f"{key.path}/try", message="x", context="a=b").status == 200
+    assert user.post(f"{key.path}/try", message="x", context_key="a", context_value="b").status == 200
     assert user.post(f"{key.path}/try", message="x").status == 403
     assert "No grants" in checked(checked(view.follow("Revoke")).submit("Revoke grant")).text
-    assert user.post(f"{key.path}/try", message="x", context="a=b").status == 403
+    assert user.post(f"{key.path}/try", message="x", context_key="a", context_value="b").status == 403
 
 
 def test_keys_are_sorted_and_filtered_by_last_use(site, account, browser, monkeypatch):
@@ -199,7 +228,7 @@ def test_a_form_with_empty_fields_weakens_nothing(account, browser):
     assert account.client.get_key_rotation_status(key_id=key).rotation_period_in_days == 90
     account.user("alice")
     grant = {"grantee": "user/alice", "operation": "Decrypt", "name": "app"}
-    checked(browser.post(f"/keys/{key}/grants", **grant, context="team=a").confirm())
+    checked(browser.post(f"/keys/{key}/grants", **grant, context_key="team", context_value="a").confirm())
     assert "stricter encryption context" in checked(browser.post(f"/keys/{key}/grants", **grant), 400).text
 
 

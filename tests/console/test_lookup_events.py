@@ -145,7 +145,7 @@ def test_only_an_unknown_caller_is_an_omission(site):
     account.user("idle")
     for principal, count in (("user/idle", 0), (account.root.access_key_id, 0), (other.root.access_key_id, 1)):
         page = account.client.lookup_events(principal=principal, operation="Sign", own_calls_only=True)
-        assert (len(page.omissions), page.search_version) == (count, 3)
+        assert (len(page.omissions), page.search_version) == (count, 4)
 
 
 @pytest.fixture

@@ -100,6 +100,50 @@ def test_a_callback_works_only_in_the_browser_that_started_the_login(sso):
     assert second.get("/").path == "/login"
 
 
+@pytest.fixture(scope="module")
+def operators(site, settings):
+    """A console that offers only operators' scopes. Each is bound to the group of the same name."""
+    scopes = ("read", "backup", "daily", "accounts", "audit", "custody")
+    terms = {"issuer": settings.issuer, "audience": CLIENT_ID, "claim_name": "groups"}
+    for scope in scopes:
+        limit = 1 if scope == "accounts" else None
+        site.operator.client.bind_operator(name=scope, scope=scope, claim_value=scope, accounts_max=limit, **terms)
+    with console_site(site.region, oidc=replace(settings, roles=(), operator_scopes=scopes)) as it:
+        yield it
+
+
+@pytest.mark.parametrize(
+    ("scope", "pages"),
+    [
+        ("read", {"/overview/region", "/accounts"}),
+        ("backup", {"/overview/region"}),
+        ("daily", {"/overview/region", "/accounts", "/audit"}),
+        ("custody", {"/overview/region", "/accounts", "/audit"}),
+        ("accounts", {"/accounts"}),
+        ("audit", {"/overview/region", "/accounts", "/accounts/id/123456789012"}),
+    ],
+)
+def test_an_operator_signs_on_with_a_scope_and_gets_its_pages(operators, provider, monkeypatch, scope, pages):
+    monkeypatch.setattr(provider, "claims", {"groups": [scope]})
+    browser = operators.browser()
+    arrived = browser.get("/").follow(f"Continue as operator ({scope})").follow("Continue")
+    assert f"alice@example.com Operator ({scope})" in arrived.dom.all(css_class="who")[0].text
+    assert {path: browser.get(path).status for path in pages} == dict.fromkeys(pages, 200)
+    assert browser.get("/keys").status == 403
+
+
+def test_a_scope_needs_a_binding_and_ends_with_it(sso, operators, provider, monkeypatch):
+    assert "Scope must be one of" in sso.browser().get("/login/oidc", scope="read").text
+    monkeypatch.setattr(provider, "claims", {"groups": ["temporary"]})
+    browser = operators.browser()
+    assert "The region refused the scope: No binding" in browser.get("/login/oidc", scope="read").text
+    terms = {"issuer": provider.url, "audience": CLIENT_ID, "claim_name": "groups", "claim_value": "temporary"}
+    operators.operator.client.bind_operator(name="temporary", scope="read", **terms)
+    assert browser.get("/login/oidc", scope="read", next="/accounts").follow("Continue").path == "/accounts"
+    operators.operator.client.unbind_operator(name="temporary")
+    assert browser.get("/accounts").path == "/login"
+
+
 def test_only_a_configured_role_can_be_chosen(sso):
     assert "Role must be one of" in sso.browser().get("/login/oidc", role="arn:aws:iam::123456789012:role/admin").text
 

@@ -67,7 +67,12 @@ def test_only_operators_see_the_nodes(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("scope", "usable"), [("read", {"/", "/accounts"}), ("backup", {"/"}), ("daily", {"/", "/audit", "/accounts"})]
+    ("scope", "usable"),
+    [
+        ("read", {"/", "/accounts", "/operators", "/theft"}),
+        ("backup", {"/"}),
+        ("daily", {"/", "/audit", "/accounts", "/operators", "/theft"}),
+    ],
 )
 def test_a_limited_scope_gets_only_the_pages_that_it_can_use(site, scope, usable):
     key = site.operator.client.create_scoped_access_key(account=site.operator.id, scope=scope)

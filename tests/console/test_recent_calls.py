@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from keycluster import Credentials, KeyClient
 from keycluster.client.endpoints import Endpoints, read_endpoints
-from keycluster.node.audit.gaps import omissions_for, restore
+from keycluster.node.kms.audit.gaps import omissions_for, restore
 from keycluster.reports import recent_calls as module
 from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, policy

@@ -44,7 +44,7 @@ def test_a_replica_gets_the_primarys_policy_tags_and_description(pair, browser):
     form = checked(browser.get(f"/keys/{key}").follow("Replicate"))
     assert "default key policy" in form.submit("Review", policy="").warnings[0]
     assert "differs from the primary's" in form.submit("Review", policy=text.replace("Decrypt", "Sign")).warnings[0]
-    assert "tags differ" in form.submit("Review", tags="").warnings[0]
+    assert "tags differ" in form.submit("Review", tag_key="", tag_value="").warnings[0]
     assert "kms:Decrypt" in browser.post(f"/keys/{key}/replicate", replica_region=EU).text
     review = checked(form.submit("Review"))
     assert review.warnings == []

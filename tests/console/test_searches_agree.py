@@ -12,6 +12,7 @@ from urllib.parse import urlencode
 import pytest
 
 from keycluster.cli.main import main
+from keycluster.node.kms.audit.region_marks import REGION_MARKS
 from tests.support.policy_region import allow
 from tests.support.region.busy_account import ALIASES, BusyAccount
 from tests.support.region.delivered_events import delivered
@@ -40,7 +41,8 @@ def busy(site, tmp_path_factory):
     wait_for(lambda: time.time() > time.mktime(time.strptime(end, "%Y-%m-%dT%H:%M:%SZ")) - time.timezone + 1.5)
     account.admin.generate_random(number_of_bytes=1)
     delivered(site.operator.client, account.admin, operation="GenerateRandom")
-    shutil.copytree(site.region.folder / "objects/AWSLogs" / account.id, directory / "AWSLogs" / account.id)
+    for folder in (f"AWSLogs/{account.id}", REGION_MARKS):
+        shutil.copytree(site.region.folder / "objects" / folder, directory / folder)
     keys = {"access_key_id": auditor.access_key_id, "secret_access_key": auditor.secret_access_key}
     (directory / "endpoints.json").write_text(json.dumps(site.region.read() | keys))
     return account, browser, directory, [one for one in account.records() if one["eventTime"] <= end]

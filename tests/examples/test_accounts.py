@@ -1,19 +1,19 @@
-"""docs/operate/accounts.md runs as printed, and examples/onboard_accounts.py needs one approval for 1,000 accounts."""
+"""docs/operate/accounts.md runs as printed."""
 
 import json
 import re
-import subprocess
 import sys
 from contextlib import ExitStack, closing
+from functools import partial
+from itertools import count
 
 import pytest
 
 from keycluster import Credentials, SyncKeyClient, errors
-from keycluster.cluster.wire.custody import OfficerSignature, QuorumOfficer
 from tests.support.examples.pages import ROOT, beside_region, run_commands
 from tests.support.fake_time import FakeTime
-from tests.support.officers import quorum_of, signatures
 from tests.support.region.dev_region import dev_region
+from tests.support.token_issuer import TokenIssuer, key_set
 from tests.support.waiting import wait_for
 
 PAGE = (ROOT / "docs/operate/accounts.md").read_text()
@@ -29,7 +29,14 @@ def test_the_guide_leads_from_onboarding_to_the_evidence_of_erasure(tmp_path, mo
     ):
         monkeypatch.delenv("LD_PRELOAD")
         folder = beside_region(region.endpoints_file, tmp_path)
+        (folder / "my-region/objects").symlink_to(tmp_path / "region/objects")
+        (folder / "examples").symlink_to(ROOT / "examples")
+        (folder / "login-keys.json").write_bytes(key_set(TokenIssuer("ES256")))
+        (folder / "python").write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
+        (folder / "python").chmod(0o700)
         run_commands(PAGE, BLOCKS[:-1], folder)
+        with SyncKeyClient.from_endpoints(region.endpoints_file) as operator:
+            operator.deliver_audit_records()  # After the jump, these records would be a month late.
         clock.jump_to(31)
         with SyncKeyClient.from_endpoints(region.endpoints_file) as operator:
             wait_for(lambda: operator.describe_time().due)
@@ -38,12 +45,15 @@ def test_the_guide_leads_from_onboarding_to_the_evidence_of_erasure(tmp_path, mo
             assert f"account {account}, with all of its keys: due" in due
             operator.confirm_time()
             wait_for(lambda: operator.describe_account(account="acme").state == "Closed")
+        trials = (str(tmp_path / f"trial-{number}") for number in count())
+        export = partial(region.operate, "account", "export", "--trail", str(folder / "my-region"), "--", "acme")
+        wait_for(lambda: export(next(trials)).returncode == 0)  # Until a digest names the files from before the jump.
         run_commands(PAGE, [BLOCKS[0], BLOCKS[-1]], folder)
 
 
 def test_the_guides_guardrail_denies_only_what_it_claims(tmp_path):
     """Each denied call succeeds without the guardrail."""
-    guardrail = re.search(r"<<'END'\n(.*?)END\n", PAGE, re.DOTALL)[1]
+    guardrail = re.search(r"guardrail.json <<'END'\n(.*?)END\n", PAGE, re.DOTALL)[1]
     with dev_region(tmp_path / "region", "--nodes", "1") as region, ExitStack() as stack:
         operator = stack.enter_context(SyncKeyClient.from_endpoints(region.endpoints_file))
 
@@ -96,51 +106,3 @@ def test_an_operator_audits_others_while_their_own_account_is_suspended(tmp_path
         assert region.operate("account", "suspend", "123456789012").returncode == 0
         searched = region.operate("audit", "query", "--account", "acme")
         assert searched.returncode == 0, searched.stderr
-
-
-def approved(client, call):
-    """Makes a call that must need approval, and repeats it with two officers' signatures."""
-    with pytest.raises(errors.ApprovalRequiredException) as required:
-        call()
-    request_id = required.value.approval_request_id
-    signed = signatures(client.get_approval_request(approval_request_id=request_id).request, "ab")
-    approvals = [OfficerSignature(public_key=key, signature=one) for key, one in signed]
-    client.submit_approvals(approval_request_id=request_id, signatures=approvals)
-    return call()
-
-
-def test_a_script_opens_a_thousand_accounts_with_one_approval_and_is_repeatable(tmp_path):
-    names = [f"customer-{number}" for number in range(1_000)]
-    (tmp_path / "names.txt").write_text("\r\n".join(["# new from sales", "", f'"{names[0]}",', *names[1:]]), "utf-16")
-    trust = {"Effect": "Allow", "Principal": {"AWS": "111122223333"}, "Action": "sts:AssumeRole"}
-    (tmp_path / "trust.json").write_text(json.dumps({"Version": "2012-10-17", "Statement": [trust]}))
-    script = [sys.executable, ROOT / "examples/onboard_accounts.py", "onboarding.json", "names.txt", "trust.json"]
-    with (
-        dev_region(tmp_path / "region", "--nodes", "1") as region,
-        SyncKeyClient.from_endpoints(region.endpoints_file) as operator,
-    ):
-        # A new region counts usage only after a moment, which would look like a change between the runs.
-        operator.iam.create_user(user_name="counted")
-        wait_for(lambda: operator.describe_account(account="123456789012").bytes_used)
-        officers = [QuorumOfficer(name=one.name, public_key=one.public_key) for one in quorum_of().officers]
-        approved(operator, lambda: operator.set_quorum(threshold=2, officers=officers))
-        key = approved(
-            operator,
-            lambda: operator.create_scoped_access_key(account="123456789012", scope="accounts", accounts_max=1_000),
-        )
-        secret = {"access_key_id": key.access_key_id, "secret_access_key": key.secret_access_key}
-        (tmp_path / "onboarding.json").write_text(json.dumps(region.read() | secret))
-
-        def run():
-            done = subprocess.run(script, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=False)
-            assert done.returncode == 0, done.stderr[:1_000]
-            pages = operator.paginate(operator.list_accounts, creator=key.access_key_id, limit=1_000)
-            return done.stdout, [account for page in pages for account in page.accounts]
-
-        (first, accounts), (second, accounts_after) = run(), run()
-    assert sorted(account.name for account in accounts) == sorted(names)
-    assert first.count(" created\n") == len(names)
-    assert (second, accounts_after) == (
-        first.replace(" created\n", f" exists, created by {key.access_key_id}\n"),
-        accounts,
-    )

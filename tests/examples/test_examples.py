@@ -21,7 +21,7 @@ from aws_encryption_sdk.identifiers import Algorithm
 from aws_encryption_sdk.key_providers.kms import KMSMasterKey
 
 from keycluster import KeyClient, Suite
-from tests.support.examples.pages import beside_region, run_page
+from tests.support.examples.pages import beside_region, run_commands, run_page
 from tests.support.region.dev_region import dev_region
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -134,7 +134,7 @@ def test_the_column_guide_runs_and_its_job_resumes(first_steps: Path, monkeypatc
             names["re_encrypt"](rows_per_commit=40)
         interrupted_at = len(seen)
         assert names["re_encrypt"](rows_per_commit=40) == 1
-        assert set(seen[interrupted_at:]) == {2, 5, *range(41, 101)}
+        assert set(seen[interrupted_at:]) == {2, *range(41, 101)}  # Row 5 was written under the new material.
         assert "row 2: InvalidCiphertextException" in capsys.readouterr().out
         assert (names["find"]("new@example.com"), names["find"]("user99@example.com")) == ([5], [99])
 
@@ -152,6 +152,14 @@ def test_the_column_guide_runs_and_its_job_resumes(first_steps: Path, monkeypatc
             client.disable_key(key_id=key)
         assert sorted(names["find"]("user99@example.com")) == [99, 101]
     names["engine"].dispose()
+
+
+def test_old_material_is_retired_as_the_guide_says(first_steps: Path) -> None:
+    page = (ROOT / "docs/keys/retire-material.md").read_text()
+    printed = run_commands(page, re.findall(r"```sh\n(.*?)```", page, re.DOTALL), first_steps)
+    assert printed.count("\nentry.b64  ") == printed.count("\nentry.enc  ") == 1
+    assert "add --accept-risk recent-use" in printed
+    assert "KMSInvalidStateException" in printed
 
 
 @needs_openssl

@@ -14,20 +14,23 @@ from keycluster.cli.region.node_reports import RegionReports, _report_of
 from keycluster.cli.tree import build_parser
 from keycluster.cluster.versions import KNOWN, OLDEST_SERVED, UPGRADE_STEP
 from keycluster.cluster.wire.admin import (
+    AccessKeyEntry,
     ArchiveStatus,
     Authority,
     BackupExposure,
     DescribeRotationResponse,
     KeyStoreProtection,
     NodeWarning,
+    OperatorBinding,
     PeerDial,
     RegionLink,
     SealStatus,
 )
+from keycluster.cluster.wire.custody import CustodyStatus
 from keycluster.health import limits
 from keycluster.health.catalogue import CHECKS, OTHER, run_checks
 from keycluster.health.checks import machines
-from keycluster.health.region import AddressTest, CaFile, assess
+from keycluster.health.region import AddressTest, CaFile, Operators, assess
 from tests.support.health.statuses import NAMES, NOW, backups, condition, member, status
 from tests.support.shipped_monitoring import ROOT, RULES
 
@@ -51,7 +54,9 @@ def results(*statuses, **observed):
     """Returns the results that aren't ok."""
     health = replace(
         assess({}, statuses),
-        **{"address": AddressTest("https://a", 6), "rotation": rotation(), "is_self_tested": True} | observed,
+        **{"address": AddressTest("https://a", 6), "rotation": rotation(), "is_self_tested": True}
+        | {"open_theft_items": {}}
+        | observed,
     )
     return {result.check.name: result for result in run_checks(health) if result.outcome != "ok"}
 
@@ -93,16 +98,17 @@ def test_checks_and_alerts_have_the_same_limits(alert, limit):
 
 
 def test_each_subject_that_a_node_reports_belongs_to_one_check():
-    member_source = (ROOT / "node/member.py").read_text().partition("def warnings(")[2].partition("return {")[0]
-    sources = [member_source, (ROOT / "node/operations/handlers/region/status.py").read_text().partition("return ")[0]]
-    sources.append((ROOT / "node/run.py").read_text().partition("def _condition(")[2].partition("return ")[0])
+    member_source = (ROOT / "node/kms/member.py").read_text().partition("def warnings(")[2].partition("return {")[0]
+    sources = [member_source, (ROOT / "node/kms/serving/handlers/region/status.py").read_text().partition("return ")[0]]
+    sources.append((ROOT / "node/kms/run.py").read_text().partition("def _condition(")[2].partition("return ")[0])
     reported = {subject for source in sources for subject in re.findall(r'"([a-z-]+)"(?::|\] =)', source)}
-    assert sorted(subject for check in CHECKS for subject in check.subjects) == sorted({*reported, "archive", OTHER})
+    reported |= {"archive", "trust-anchor", OTHER}  # Other modules report the first two.
+    assert sorted(subject for check in CHECKS for subject in check.subjects) == sorted(reported)
 
 
 def test_each_kind_of_archive_warning_has_its_own_remedy():
     """A release that reports no kind gets none of them."""
-    kinds = {None, *re.findall(r'yield \(?\s*"([a-z-]+)",', (ROOT / "node/archive/status.py").read_text())}
+    kinds = {None, *re.findall(r'yield \(?\s*"([a-z-]+)",', (ROOT / "node/kms/upkeep/archive/status.py").read_text())}
     warnings = tuple(NodeWarning(about="archive", kind=kind, text="a text") for kind in kinds)
     found = results(status("n1", condition=condition(warnings=warnings)), status("n2"), status("n3"))
     assert len({finding.remedy for finding in found["backups"].findings}) == len(kinds) > 2
@@ -116,6 +122,34 @@ def test_the_manual_has_each_check_with_its_question_alerts_and_page():
         page, _, anchor = check.page.partition("#")
         headings = re.findall(r"^#+ (.*)", (ROOT / "docs" / page).read_text(), re.MULTILINE)
         assert anchor in ("", *(heading.lower().replace(" ", "-") for heading in headings)), check.page
+
+
+@pytest.mark.parametrize(
+    ("key", "bound_scope", "threshold", "expected"),
+    [
+        ({"scope": "all", "last_used": NOW - 60}, "custody", 2, ["warning"]),
+        ({"scope": "all", "last_used": NOW - 60}, "custody", 0, ["advice"]),  # Custody changes still need the key.
+        ({"scope": "all", "last_used": NOW - 60}, "daily", 2, ["advice"]),
+        ({"scope": "all", "last_used": NOW - 4.5 * DAY_S}, "custody", 2, ["advice"]),  # The binding's first day.
+        ({"scope": "all", "last_used": NOW - 6 * DAY_S}, "custody", 2, []),
+        ({"scope": "all", "last_used": NOW - 60}, None, 2, []),
+        ({"scope": "all"}, "custody", 2, []),
+        ({"scope": "daily", "last_used": NOW - 60}, "custody", 2, ["advice"]),
+        ({"scope": "backup", "last_used": NOW - 60}, "custody", 2, []),
+        ({"scope": "backup", "expires": NOW + 13 * DAY_S}, None, 0, ["warning"]),
+        ({"scope": "backup", "expires": NOW + 15 * DAY_S}, None, 0, []),
+        ({"scope": "daily", "expires": NOW - 1, "last_used": NOW - 60}, "daily", 0, []),
+        ({"scope": "read", "expires": NOW + DAY_S, "created": NOW - DAY_S}, None, 0, []),
+    ],
+)
+def test_a_permanent_key_is_named_if_it_is_still_used_or_expires_soon(key, bound_scope, threshold, expected):
+    texts = dict.fromkeys(("name", "issuer", "audience", "claim_name", "claim_value", "account", "creator"), "x")
+    bindings = [OperatorBinding(**texts, scope=bound_scope, created=NOW - 5 * DAY_S)] if bound_scope else []
+    usual = {"access_key_id": "AKIA1", "account": "1", "operator": True, "active": True, "created": NOW - 99 * DAY_S}
+    health = assess({}, [status(name, custody=CustodyStatus(threshold=threshold, valid_seconds=1)) for name in NAMES])
+    checked = run_checks(replace(health, operators=Operators([AccessKeyEntry(**usual | key)], bindings)))
+    [access] = (result for result in checked if result.check.name == "access")
+    assert [one.severity for one in (*access.findings, *access.advice) if "AKIA1" in one.problem] == expected
 
 
 def test_a_healthy_region_passes():
@@ -139,7 +173,7 @@ def test_a_node_before_the_previous_release_is_named_as_too_old_and_passes_no_ch
         nodes = tuple(NodeAddress(name, name, name, 7800) for name in NAMES)
         answers = {one.node: _report_of(status(one.node, members=members), one) for one in nodes}
         found = RegionReports(SimpleNamespace(nodes=nodes), answers, AddressTest("https://a", 6)).health
-        checked = run_checks(replace(found, rotation=rotation(), is_self_tested=True))
+        checked = run_checks(replace(found, rotation=rotation(), open_theft_items={}, is_self_tested=True))
         return {result.check.name: result for result in checked if result.outcome != "ok"}
 
     assert not health(OLDEST_SERVED)

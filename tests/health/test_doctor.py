@@ -4,6 +4,7 @@ The faults that need many nodes are in integrations/test_doctor_faults.py.
 """
 
 import errno
+import json
 import os
 import shutil
 import sys
@@ -23,23 +24,23 @@ from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.health.catalogue import CHECKS
-from keycluster.node.audit import retention
-from keycluster.node.config import ArchiveConfig, AuditConfig, BalancingConfig, write_config
-from keycluster.node.consensus import sync_times
-from keycluster.node.issuers import fetcher
-from keycluster.node.membership.restoring import restore_region
-from keycluster.node.settings.addresses import split_address
-from keycluster.node.settings.listeners import MetricsConfig
-from keycluster.node.settings.seals import SealConfig, SealKind
-from keycluster.node.startup import program
-from keycluster.node.startup.program import LOAD_NODE
-from keycluster.node.system.environment import RealDisk, real_environment
+from keycluster.node.common.settings.addresses import split_address
+from keycluster.node.common.settings.listeners import MetricsConfig
+from keycluster.node.common.settings.seals import SealConfig, SealKind
+from keycluster.node.common.system.environment import RealDisk, real_environment
+from keycluster.node.kms.audit import retention
+from keycluster.node.kms.config import ArchiveConfig, AuditConfig, BalancingConfig, write_config
+from keycluster.node.kms.serving.issuers import fetcher
+from keycluster.node.kms.startup import program
+from keycluster.node.kms.startup.program import LOAD_NODE
+from keycluster.node.kms.upkeep.consensus import sync_times
+from keycluster.node.kms.upkeep.membership.restoring import restore_region
 from tests.support.health.patient import SEAL_SCRIPT, Patient, WrongClock, patient_region
 from tests.support.issuer_server import DOCUMENT, issuer_server, response
-from tests.support.node.linked_regions import EAST, NEW_KEY, WEST, backup_of, running_region
-from tests.support.node.region_in_process import ACCOUNT, client_of, region_in_process
-from tests.support.node.system.operator_certificates import CompanyCa
-from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
+from tests.support.node.common.system.operator_certificates import CompanyCa
+from tests.support.node.common.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
+from tests.support.node.kms.linked_regions import EAST, NEW_KEY, WEST, backup_of, running_region
+from tests.support.node.kms.region_in_process import ACCOUNT, client_of, region_in_process
 from tests.support.ports import free_address
 from tests.support.shipped_monitoring import ROOT
 from tests.support.token_issuer import TokenIssuer
@@ -227,6 +228,32 @@ async def test_theft(tmp_path, unseal):
         await patient.passes("theft")
 
 
+async def test_exposure(tmp_path):
+    """The region is upgraded after a node's theft, as the removal advises."""
+    held = partial(replace, hold_version=OLDEST_SERVED)
+    async with patient_region(tmp_path, azs="abc", adjust=held) as patient:
+        await patient.region.stop("n2")
+        await patient.run("node remove n2 --stolen")
+        assert all(part in patient.output for part in ("operators' first:\n  AKIA", "`keycluster theft declare`"))
+        await patient.run("theft status", status=1)
+        await patient.run("theft declare", status=1)
+        assert "UnsupportedOperation" in patient.errors
+        await patient.finds("exposure", "node n2 was stolen before region version 8")
+        for name in ("n0", "n1"):
+            await patient.restart(name, hold_version=None)
+        await patient.passes("upgrade")
+
+        await patient.run((await patient.finds("exposure", "node n2 was stolen"))["command"])
+        await patient.run((await patient.finds("exposure", "1 lock-out"))["command"], status=1)
+        await patient.run(f"theft lock-out --save {tmp_path}/new.json")
+        patient.endpoints = tmp_path / "new.json"
+        await patient.run("theft status --json", status=1)
+        await patient.run(f"theft rotate --reviewed {json.loads(patient.output)['Theft']['Review']}")
+        await patient.finds("exposure", "1 open item: 1 trail-review")
+        await patient.run("theft accept trail-review")
+        await patient.passes("exposure")
+
+
 async def test_backups(tmp_path, s3):
     async with patient_region(tmp_path) as patient:
         finding = await patient.finds("backups", "no recovery key")
@@ -396,7 +423,7 @@ async def test_certificates(tmp_path):
 
 
 async def test_a_ca_file_that_the_next_replacement_would_cut_off(tmp_path, monkeypatch):
-    monkeypatch.setattr("keycluster.node.rotation.description.FORMER_AUTHORITIES_MAX", 1)
+    monkeypatch.setattr("keycluster.node.kms.upkeep.rotation.description.FORMER_AUTHORITIES_MAX", 1)
     async with patient_region(tmp_path) as patient:
         await patient.run("region authority renew --new-keys")
         assert "cross-certificate" not in patient.errors

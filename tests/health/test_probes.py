@@ -6,12 +6,12 @@ import shutil
 import pytest
 
 from keycluster.cli.region.address_probe import _failure
-from keycluster.node.config import load_config
-from keycluster.node.startup.clear_shares import remaining_shares
-from keycluster.node.startup.program import try_program
-from keycluster.node.startup.self_test import Inspector
-from keycluster.node.system.variables import NodeVariables
-from tests.support.region.setup_machine import SetupMachine
+from keycluster.node.common.system.variables import NodeVariables
+from keycluster.node.kms.config import load_config
+from keycluster.node.kms.startup.clear_shares import remaining_shares
+from keycluster.node.kms.startup.program import try_program
+from keycluster.node.kms.startup.self_test import Inspector
+from tests.support.region.setup_host import SetupHost
 
 CONFIG = """
 region = "r"
@@ -63,11 +63,11 @@ def test_a_command_that_only_reads_files_on_the_data_disk(tmp_path, command, is_
 
 @pytest.mark.slow
 def test_clear_shares_count_until_they_are_seen_to_be_gone(tmp_path):
-    machine, shares = SetupMachine(tmp_path / "machine"), tmp_path / "tmp/shares"
+    host, shares = SetupHost(tmp_path / "machine"), tmp_path / "tmp/shares"
     shares.mkdir(parents=True)
     (shares / "share-1.txt").touch()
-    machine.run(*machine.create)
-    machine.config.with_name("node.shares").write_text(
+    host.run(*host.create)
+    host.config.with_name("node.shares").write_text(
         json.dumps(  # As release 0.6.0 wrote it.
             {
                 "directory": str(shares),
@@ -77,18 +77,18 @@ def test_clear_shares_count_until_they_are_seen_to_be_gone(tmp_path):
             }
         )
     )
-    assert "unencrypted recovery shares" in machine.run("setup", *machine.place, "--json")
-    inspector = Inspector(load_config(machine.config), machine.config, NodeVariables({}))
+    assert "unencrypted recovery shares" in host.run("setup", *host.place, "--json")
+    inspector = Inspector(load_config(host.config), host.config, NodeVariables({}))
     assert inspector.inspect().clear_shares == (str(shares),)
     shutil.rmtree(shares)
-    assert remaining_shares(machine.config) == ()
+    assert remaining_shares(host.config) == ()
 
     # A node with a private /tmp sees another directory, whose emptiness proves nothing.
     shares.parent.rename(tmp_path / "hidden")
     shares.parent.mkdir()
-    assert remaining_shares(machine.config) == (str(shares),)
-    machine.run("setup", *machine.place)
-    assert remaining_shares(machine.config) == ()
+    assert remaining_shares(host.config) == (str(shares),)
+    host.run("setup", *host.place)
+    assert remaining_shares(host.config) == ()
 
 
 async def test_a_launcher_that_may_not_be_run_is_a_finding(tmp_path):

@@ -15,9 +15,9 @@ import trio
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed
 from keycluster.cluster.schema.region.archive import ArchiveChain
 from keycluster.cluster.types import ClusterTime
-from keycluster.node.archive.timeline import find_timelines
-from keycluster.node.archive.upkeep import prune
-from keycluster.node.object_stores.bucket import S3Bucket
+from keycluster.node.common.object_stores.bucket import S3Bucket
+from keycluster.node.kms.upkeep.archive.timeline import find_timelines
+from keycluster.node.kms.upkeep.archive.upkeep import prune
 from tests.support.integrations.minio import Minio, minio_server, use_variables
 from tests.support.region.archived_region import FIRST, ArchivedRegion, until_archived
 from tests.support.region.dev_region import rounds

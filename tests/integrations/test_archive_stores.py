@@ -9,14 +9,14 @@ import pytest
 from botocore.config import Config
 
 from keycluster.cluster.environment import Bucket
-from keycluster.node.archive import segment_writer
-from keycluster.node.config import ArchiveConfig
+from keycluster.node.kms.config import ArchiveConfig
+from keycluster.node.kms.upkeep.archive import segment_writer
 from tests.support.health.patient import patient_region
 from tests.support.integrations.ceph import PROFILE, Ceph
 from tests.support.integrations.minio import PASSWORD, USER, minio_server, use_variables
 from tests.support.integrations.recipes import workstation
 from tests.support.integrations.servers import seaweedfs_options, server
-from tests.support.node.region_in_process import client_of
+from tests.support.node.kms.region_in_process import client_of
 from tests.support.ports import free_port
 from tests.support.programs import prefix_of
 from tests.support.region.archived_region import FIRST, ArchivedRegion, until_archived

@@ -52,7 +52,7 @@ def test_every_load_runs_on_both_servers(monkeypatch, capsys, rounds) -> None:
     for row in result["vault_python"]:
         assert row["ratio"] == pytest.approx(row["per_s"] / row["baseline_per_s"])
     assert [row["server"] for row in result["vault_outage"]] == ["Keycluster", "Vault"]
-    assert [row["peer"] for row in result["commands"]] == ["Vault"] * 3 + ["age"] * 2
+    assert [row["peer"] for row in result["commands"]] == ["Vault"] * 3 + ["age"] * 2 + [command_peers.SDK] * 2
     for row in result["commands"]:
         assert row["ratio"] == pytest.approx(row["peer_cost"]["wall_s"] / row["keycluster"]["wall_s"])
     loads = [load for load in LOADS for _ in range(4)]  # A warm-up and one round, on each of two servers.

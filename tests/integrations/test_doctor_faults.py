@@ -3,14 +3,14 @@
 import json
 
 from keycluster.cli.main import main
-from keycluster.node.key_stores import member_link
+from keycluster.node.kms.serving.key_stores import member_link
 from tests.support.health.patient import patient_region
 from tests.support.integrations.minio import minio_server, use_variables
 from tests.support.node.cheap_argon2 import use_cheap_argon2
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
-from tests.support.node.key_stores.whole_nodes import create_store
-from tests.support.node.linked_regions import WEST, link, running_region
-from tests.support.region.machines import Machines
+from tests.support.node.kms.linked_regions import WEST, link, running_region
+from tests.support.node.kms.serving.key_stores.whole_nodes import create_store
+from tests.support.region.hosts import Hosts
 
 
 async def test_quorum(tmp_path):
@@ -66,7 +66,7 @@ async def test_key_stores(tmp_path, monkeypatch):
 
 def test_config_check_names_each_fault_of_a_bucket(tmp_path, monkeypatch, capsys):
     """It creates nothing, unless it is allowed to."""
-    Machines(tmp_path).configure(
+    Hosts(tmp_path).configure(
         "a", az="a", settings='[audit]\nobjects = "s3://trail"\n[archive]\nobjects = "s3://archive"\n'
     )
 

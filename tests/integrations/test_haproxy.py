@@ -18,7 +18,7 @@ import pytest
 from botocore.exceptions import BotoCoreError, ClientError
 
 from keycluster.console.settings import OidcSettings
-from keycluster.node.config import BalancingConfig, load_config
+from keycluster.node.kms.config import BalancingConfig, load_config
 from tests.support.console.provider import CLIENT_ID, running_provider, trusting_role
 from tests.support.console.site import console_site
 from tests.support.ports import free_port

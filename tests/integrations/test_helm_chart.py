@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from keycluster.cli.tree import build_parser
-from keycluster.node.config import parse_config
+from keycluster.node.kms.config import parse_config
 from tests.support.console.certificate import write_certificate
 from tests.support.integrations.kubernetes import control_plane
 from tests.support.integrations.pod_runner import pod_runner

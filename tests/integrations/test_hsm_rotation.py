@@ -13,7 +13,7 @@ import pytest
 from keycluster import SyncKeyClient
 from keycluster.node.hsm.tenant import KnownCluster, write_known, write_tenant
 from keycluster.node.hsm.token.interface import TokenKind
-from tests.support.integrations.pkcs11 import Shell, nginx
+from tests.support.integrations.pkcs11 import ReaderShell, nginx
 from tests.support.node.hsm.member_processes import member_processes
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.ports import free_address
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.timeout(900)
 TENANT = "--tenant tenant --passphrase-file passphrase"
 
 
-class Site:
+class RotationSite:
     """The officer's machine, and a region with a key in a connected store."""
 
     def __init__(self, directory, members, region):
@@ -129,8 +129,8 @@ def test_no_call_fails_while_one_member_is_killed_and_another_is_down(tmp_path, 
         member_processes(tmp_path / "members", azs="abc", token_kind=kind) as members,
         dev_region(tmp_path / "region", "--nodes", "1") as region,
     ):
-        site = Site(tmp_path, members, region)
-        with nginx(Shell(tmp_path / "nginx", members)) as (request, _):
+        site = RotationSite(tmp_path, members, region)
+        with nginx(ReaderShell(tmp_path / "nginx", members)) as (request, _):
             with load(lambda: request(ssl.TLSVersion.TLSv1_3), site.use_key) as wait_for_calls:
                 members.kill(2)
                 wait_for_calls()
@@ -164,7 +164,7 @@ def test_a_store_returns_to_a_backup_from_before_a_rotation_whose_directory_is_l
     (tmp_path / "members").mkdir()
     with dev_region(tmp_path / "region", "--nodes", "1") as region:
         with member_processes(tmp_path / "members") as members:
-            site = Site(tmp_path, members, region)
+            site = RotationSite(tmp_path, members, region)
             site.run(f"backup new-key --shares 1/1 --shares-to old {TENANT}")
             site.run(f"backup create earlier {TENANT}")
             site.kms.disconnect_custom_key_store(CustomKeyStoreId=site.store)

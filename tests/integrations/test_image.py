@@ -83,7 +83,6 @@ def test_a_node_serves_without_root_and_delivers_its_trail(container: Container,
         assert {number for inside in entry_points(process) for number in (*inside.uids(), *inside.gids())} == {780}
         key = round_trip(container, *region)
         wait_for(lambda: {("CreateKey", key), ("Encrypt", key), ("Decrypt", key)} <= delivered())
-    assert "compiled=true" in container.log.read_text()
 
 
 def test_dev_runs_in_the_image(container: Container) -> None:
@@ -98,6 +97,10 @@ def test_the_image_has_the_extras(container: Container) -> None:
     container.run("python", "-c", "import boto3, google.protobuf, h2, obstore, keycluster.console.server")
 
 
+def test_the_image_trusts_the_system_s_cas(container: Container) -> None:
+    container.run("python", "-c", "import os, ssl; assert len(os.listdir(ssl.get_default_verify_paths().capath)) > 100")
+
+
 def test_the_image_offers_post_quantum_tls(container: Container) -> None:
-    code = "from keycluster.node.system.client_hello import *; assert max(system_groups().shared) >= POST_QUANTUM_FROM"
-    container.run("python", "-c", code)
+    check = "assert max(system_groups().shared) >= POST_QUANTUM_FROM"
+    container.run("python", "-c", f"from keycluster.node.common.system.client_hello import *; {check}")

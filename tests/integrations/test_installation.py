@@ -1,25 +1,24 @@
-"""The package from `make package`, and `setup` under systemd, on the site of docs/operate/install.md.
+"""The Debian package, the tarball, and `setup` under systemd, on the site of docs/operate/install.md.
 
-The tests share one region, and run in order. `KEYCLUSTER_PACKAGE` names a package to test instead of a new build.
+The tests share one region, and run in order.
 """
 
 import json
 import os
 import re
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
+from importlib import metadata
 from pathlib import Path
 
 import pytest
 
-from tests.support.cli.packaging import copy_sources
 from tests.support.integrations.minio import PASSWORD, USER
-from tests.support.site.machine import debian_system
-from tests.support.site.site import Site
+from tests.support.site.host import debian_system
+from tests.support.site.packages import HOST_PYTHON, NEXT_TARBALL, Packages, build_packages, build_released_packages
+from tests.support.site.page import PAGES, blocks
+from tests.support.site.site import ACCESS_KEY, CONFIG, PYTHON, TANG, Site, section
 from tests.support.waiting import wait_for
-from tools.package import INTERPRETER
 
 pytestmark = [pytest.mark.timeout(3_600), pytest.mark.skipif(os.geteuid() != 0, reason="namespaces need root")]
 
@@ -36,20 +35,15 @@ def until_fit(site: Site) -> None:
 
 
 @pytest.fixture(scope="module")
-def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    if given := os.environ.get("KEYCLUSTER_PACKAGE"):
-        return Path(given)
-    copy = tmp_path_factory.mktemp("checkout")
-    copy_sources(copy, "deploy", "docs", "monitoring", "tools")
-    subprocess.run(["make", "package", f"BIN={Path(sys.executable).parent}", "INSTALLED="], cwd=copy, check=True)
-    return next(copy.glob("dist/*.deb"))
+def packages(tmp_path_factory: pytest.TempPathFactory) -> Packages:
+    return build_packages(tmp_path_factory.mktemp("packages"))
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory, package: Path) -> Iterator[Site]:
+def site(tmp_path_factory: pytest.TempPathFactory, packages: Packages) -> Iterator[Site]:
     site = Site(directory := tmp_path_factory.mktemp("site"))
     try:
-        site.prepare(debian_system(directory / "debian"), package)
+        site.prepare(debian_system(directory / "debian"), packages.debian)
         assert site.install() <= COMMANDS_MAX
         site.make_keys(1)
         yield site
@@ -64,20 +58,14 @@ def test_the_page_leads_to_a_region_that_is_fit_for_production(site: Site) -> No
     for host in "abc":
         assert site[host].run("stat --format=%U:%a /etc/keycluster/* | sort --unique") == "keycluster:600\n"
         assert site[host].run("find /var/lib/keycluster ! -user keycluster; dpkg --verify keycluster") == ""
+        assert site[host].run("find /usr /opt -xdev -name 'python3*' ! -type d -executable") == ""
         assert PASSWORD not in site[host].run("journalctl --no-pager; cat /etc/keycluster/node.toml")
 
 
-def test_the_package_is_compiled_and_has_completions_and_alerts(site: Site) -> None:
+def test_the_package_has_completions_and_alerts(site: Site) -> None:
     complete = "source /usr/share/bash-completion/completions/keycluster; complete -p keycluster"
     assert "_shtab_keycluster" in site["a"].run(complete)
     assert site["a"].run("ls /usr/share/keycluster").split() == ["alerts.yml", "dashboard.json"]
-    assert "compiled=true" in site["a"].run("journalctl --no-pager --unit keycluster")
-
-
-def test_a_spawned_process_can_import_the_command(site: Site) -> None:
-    """`multiprocessing` does that for `test bench`."""
-    spawn = "import runpy; runpy.run_path('/usr/bin/keycluster', run_name='__mp_main__'); print('imported')"
-    assert site["a"].run(f'/usr/lib/keycluster/current/bin/python -c "{spawn}"').strip() == "imported"
 
 
 def test_setup_changes_nothing_on_a_running_node(site: Site) -> None:
@@ -112,7 +100,7 @@ def test_failed_tests_change_nothing(site: Site) -> None:
 
 @pytest.mark.parametrize("step", ["daemon-reload", "enable", "start", "show"])
 def test_setup_is_killed_at_each_call_of_systemd(site: Site, step: str) -> None:
-    """tests/region/test_setup.py kills it in the earlier steps. The node has a pinned Tang server, and a spare."""
+    """tests/region/installation/test_setup.py kills it in earlier steps. The node has pinned Tang, and a spare."""
     machine = site["d"]
     machine.run("systemctl disable --now keycluster; install -d -o keycluster /srv/seal")
     killing = "/usr/local/sbin/systemctl"
@@ -162,11 +150,11 @@ def test_an_upgrade_leaves_a_running_node_its_files(site: Site) -> None:
 
 def test_the_console_and_an_hsm_node_run_as_services(site: Site) -> None:
     shown = site.desk.run(
-        """
-        python3 -c '
+        f"""
+        {PYTHON} -c '
 import json
 file = json.load(open("region.json"))
-json.dump({name: file[name] for name in ("regions", "ca_file")}, open("endpoints.json", "w"))'
+json.dump({{name: file[name] for name in ("regions", "ca_file")}}, open("endpoints.json", "w"))'
         install -m 640 -g keycluster-console endpoints.json region.ca.pem /etc/keycluster-console/
         keycluster config template console.env > /etc/keycluster-console/environment
         systemctl enable --now keycluster-console
@@ -201,26 +189,6 @@ def test_a_unit_of_another_installation_is_left_running(site: Site) -> None:
     machine.run("dpkg --install keycluster_*.deb; systemctl start keycluster")
 
 
-@pytest.mark.parametrize(
-    ("fault", "cause"),
-    [
-        ("true", "it is missing"),
-        ("cp -a $PYTHON.moved $PYTHON; chmod 700 $PYTHON", "it fails for an unprivileged user"),
-        ("ln -s $PYTHON.moved /home/python; ln -s /home/python $PYTHON", "it fails in the services' sandbox"),
-    ],
-)
-def test_the_package_is_refused_if_the_services_could_not_run_its_python(site: Site, fault: str, cause: str) -> None:
-    machine, python = site["c"], {"PYTHON": str(INTERPRETER)}
-    state = "readlink /usr/lib/keycluster/current; dpkg-query --show --showformat='${Status}' keycluster"
-    before = machine.run(state)
-    try:
-        shown = machine.run(f"mv $PYTHON $PYTHON.moved; {fault}; ! dpkg --install keycluster_*.deb", python)
-    finally:
-        machine.run("rm -f $PYTHON /home/python; mv $PYTHON.moved $PYTHON", python)
-    assert f"at {INTERPRETER}, but {cause}" in shown
-    assert machine.run(state) == before
-
-
 def test_a_purge_keeps_the_keys(site: Site) -> None:
     machine, kept = site["c"], "sha256sum /etc/keycluster/* /var/lib/keycluster/data/node.sealed; id keycluster"
     before = machine.run(kept)
@@ -228,3 +196,85 @@ def test_a_purge_keeps_the_keys(site: Site) -> None:
     assert machine.run(kept) == before
     assert "is serving" in machine.run("apt-get install --yes ./keycluster_*.deb; keycluster setup")
     until_fit(site)
+
+
+def test_setup_installs_the_tarball(site: Site, packages: Packages) -> None:
+    machine, tree = site.add("e", is_empty=True), "/home/user/my\\ files/keycluster-*"
+    shutil.copy(packages.tarball, machine.file("."))
+    unpack = """umask 077; mkdir ~/"my files"; tar -xJ -C ~/"my files" """
+    machine.run(f"useradd --create-home user; sudo -u user sh -ec '{unpack}' < keycluster-*.tar.xz")
+    machine.file("token").write_text(
+        site.desk.run("keycluster node create-token --az room-e --node-role learner --json")
+    )
+    join = f"setup --token-file token --host e.example.net --seal {TANG}"
+    assert "node e of region on-prem-1 is serving" in machine.run(f"{tree}/bin/keycluster {join}", typed=ACCESS_KEY)
+    assert machine.run("find /usr/lib/keycluster ! -type l '(' ! -user root -o -perm /022 -o ! -perm -004 ')'") == ""
+    assert "is serving" in machine.run(f"{tree}/bin/keycluster setup")
+    [first] = machine.run("ls /usr/lib/keycluster/releases").split()
+
+    node = main_pid(site, "e")
+    machine.run(f"{NEXT_TARBALL}\ntar -xf keycluster-*.tar.xz")
+    assert "another build of Keycluster is installed" in machine.run("! keycluster-*/bin/keycluster setup")
+    for _ in range(2):  # The previous release is kept in any case.
+        assert "runs the previous release" in machine.run("keycluster-*/install")
+    assert ".post1" in machine.run("keycluster --version")
+    assert main_pid(site, "e") == node
+    assert first in machine.run(f"readlink /proc/{node}/exe; test -e /usr/lib/keycluster/releases/{first}/python")
+
+    current = machine.run("readlink /usr/lib/keycluster/current")
+    full = f"cd /usr/lib/keycluster; mount -t tmpfs -o size=20M a releases; ! {tree}/install 2>/dev/null; ls releases"
+    assert machine.run(f"unshare --mount bash -c '{full}; readlink current'") == current
+
+    machine.run(f"{tree}/install; rm -r /home/user keycluster-*/")
+    machine.cut_power()
+    machine.boot()
+    assert ".post1" not in machine.run("systemctl start multi-user.target; keycluster --version")
+    assert machine.run("systemctl is-active keycluster") == "active\n"
+    assert "is serving" in machine.run("keycluster setup")
+
+    machine.run("apt-get install --yes ./keycluster_*.deb; systemctl restart keycluster; tar -xf keycluster-*.tar.xz")
+    assert "has the Debian package" in machine.run("! keycluster-*/install")
+    machine.run("dpkg --remove keycluster; keycluster-*/install; dpkg --purge keycluster; keycluster --version")
+
+    machine.run("keycluster-*/install; systemctl disable --now keycluster")
+    machine.run(blocks("sh", PAGES["packages"])["Install the tarball"][-1])
+    assert machine.run("find /usr -name '*keycluster*'; ls /etc/keycluster/node.toml") == f"{CONFIG}\n"
+
+
+@pytest.mark.parametrize(("host", "route"), [("f", "package"), ("g", "wheels")])
+def test_a_node_of_the_last_release_upgrades_and_goes_back(site: Site, host: str, route: str, tmp_path: Path) -> None:
+    """tests/region/maintenance/test_upgrade.py has both releases in one region, under load."""
+    released, machine = build_released_packages(tmp_path), site.add(host, is_empty=True)
+    shutil.copytree(HOST_PYTHON, machine.file(str(HOST_PYTHON)), symlinks=True, dirs_exist_ok=True)
+    if route == "package":
+        shutil.copy(next(released.glob("dist/*.deb")), machine.file("old.deb"))
+        machine.run(back := "dpkg --install old.deb")
+    else:
+        shutil.copytree(released / "wheels", machine.file("wheels"))
+        machine.run(f"{HOST_PYTHON}/bin/python3 -m venv /opt/keycluster")
+        machine.run("ln -s /opt/keycluster/bin/keycluster /usr/local/bin")
+        machine.run("/opt/keycluster/bin/pip install --quiet --no-index --find-links wheels 'keycluster[s3]'")
+        back = """mv /opt/keycluster/keycluster.service /etc/systemd/system
+            mv /opt/keycluster/keycluster /usr/local/bin
+            systemctl reenable keycluster"""
+    machine.environment["KEYCLUSTER_ENDPOINTS"] = "/root/region.json"
+    options = f"--new-region on-prem-2 --az a --host {host}.example.net --seal {TANG} --no-bucket"
+    machine.run(f"keycluster setup {options} < /dev/null")
+    machine.run('echo secret | keycluster data encrypt --key "$(keycluster key create)" > blob')
+
+    def check(release: str) -> None:
+        assert machine.run("keycluster data decrypt < blob") == "secret\n"
+        assert re.search(rf" serves .* {release}", machine.run("keycluster status || true"))
+        assert release in machine.run("keycluster --version")
+
+    machine.run(f"sed --in-place '1i hold_version = 7' {CONFIG}; apt-get install --yes ./keycluster_*.deb")
+    if route == "package":
+        assert "the installed program fails" not in machine.run("keycluster doctor || true")
+        machine.run("systemctl restart keycluster")
+    else:
+        with section("upgrade", "Switch to the package, and update drop-ins") as step:
+            step(machine)
+    check(metadata.version("keycluster"))
+    machine.run(f"{back}; systemctl restart keycluster")
+    check("0.7.0")
+    site.lose(host)

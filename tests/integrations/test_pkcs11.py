@@ -32,12 +32,12 @@ from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO
-from keycluster.node.pkcs11.structures import FunctionList
+from keycluster.node.common.pkcs11.structures import FunctionList
 from tests.support.integrations.pkcs11 import (
     P11_KITS,
     PIN,
     REFERENCE,
-    Shell,
+    ReaderShell,
     build_signer,
     client_library,
     nginx,
@@ -73,7 +73,7 @@ def client(members):
 
 @pytest.fixture
 def shell(tmp_path, members, client):
-    return Shell(tmp_path, members)
+    return ReaderShell(tmp_path, members)
 
 
 @contextmanager
@@ -210,7 +210,7 @@ def test_openssl_issues_a_certificate(shell):
 def test_the_ssh_recipe_selects_no_shared_key(tmp_path):
     with member_processes(tmp_path) as members:
         (tmp_path / "shell").mkdir()
-        shell = Shell(tmp_path / "shell", members)
+        shell = ReaderShell(tmp_path / "shell", members)
         members.set_user("mallory")
         with HsmClient(read_credentials(members.cluster.credentials("mallory"))) as mallory:
             mallory.log_in("mallory", PASSWORD)

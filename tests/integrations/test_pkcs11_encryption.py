@@ -13,7 +13,7 @@ from tests.support.integrations import pkcs11
 from tests.support.integrations.pkcs11 import (
     P11_KITS,
     PIN,
-    Shell,
+    ReaderShell,
     client_library,
     python_pkcs11,
     scripts,
@@ -73,7 +73,7 @@ def members(tmp_path_factory, backend):
 
 @pytest.fixture
 def shell(tmp_path, members, backend):
-    shell = Shell(tmp_path, members, "--aes-mode cbc --aes-mode ctr")
+    shell = ReaderShell(tmp_path, members, "--aes-mode cbc --aes-mode ctr")
     shell.variables["MODULE"] = client_library("0.26")
     if backend == SOFTHSM:
         shell.variables |= softhsm_variables(tmp_path / "softhsm", "0.26")

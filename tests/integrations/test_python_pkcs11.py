@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 import pytest
 
 from keycluster.cluster.wire.hsm_applications import UserOption
-from keycluster.node.pkcs11 import softhsm
+from keycluster.node.common.pkcs11 import softhsm
 from tests.support.integrations.pkcs11 import (
     PIN,
     PYTHON_PKCS11,

@@ -10,6 +10,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tarfile
 from importlib import metadata
 from pathlib import Path
 
@@ -21,6 +22,8 @@ from tests.support.processes import ServerProcess
 from tests.support.programs import program
 from tests.support.shown_output import check_shown_output
 from tests.support.site.page import PAGES, blocks
+from tools.python_runtime import ARCHITECTURES
+from tools.tree import native_architecture
 
 pytestmark = pytest.mark.timeout(3_600)
 README = (ROOT / "README.md").read_text()
@@ -48,19 +51,22 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_uncommitted_changes_are_refused(tmp_path: Path) -> None:
-    done = make_release(tmp_path, before="echo >> node/run.py")
+    done = make_release(tmp_path, before="echo >> node/kms/run.py")
     assert done.returncode != 0
-    assert "Commit or undo these changes:\n M node/run.py" in done.stderr
+    assert "Commit or undo these changes:\n M node/kms/run.py" in done.stderr
 
 
 def test_the_checksums_cover_every_file(release: Path) -> None:
     checked = subprocess.check_output(["sha256sum", "--check", "SHA256SUMS"], cwd=release, text=True).splitlines()
     assert checked == [f"{file.name}: OK" for file in sorted(release.glob("keycluster*"))]
-    assert sorted(file.suffix for file in release.iterdir()) == ["", ".deb", ".gz", ".json", ".tgz", ".whl", ".whl"]
+    suffixes = ["", ".gz", ".tgz", ".whl", *[".deb", ".json", ".xz"] * 2]
+    assert sorted(file.suffix for file in release.iterdir()) == sorted(suffixes)
+    assert max(file.stat().st_size for file in release.iterdir()) < 80_000_000
 
 
-def test_the_sbom_lists_exactly_the_package_s_libraries(release: Path, tmp_path: Path) -> None:
-    [package] = release.glob("*.deb")
+@pytest.mark.parametrize("architecture", ARCHITECTURES)
+def test_the_sbom_lists_exactly_the_package_s_libraries(release: Path, architecture: str, tmp_path: Path) -> None:
+    [package] = release.glob(f"*_{architecture}.deb")
     subprocess.run(["dpkg-deb", "--extract", package, tmp_path], check=True)
     [libraries] = tmp_path.glob("usr/lib/keycluster/files/lib/*/site-packages")
     installed = list(metadata.distributions(path=[str(libraries)]))
@@ -68,19 +74,47 @@ def test_the_sbom_lists_exactly_the_package_s_libraries(release: Path, tmp_path:
     assert {file for file in libraries.rglob("*") if file.is_file() and file.suffix != ".pyc"} == owned
 
     sbom = json.loads(package.with_suffix(".cdx.json").read_text())
-    subject, components = sbom["metadata"]["component"], sbom["components"]
+    subject = sbom["metadata"]["component"]
+    runtime = [one for one in sbom["components"] if one["purl"].startswith("pkg:conda/")]
+    components = [one for one in sbom["components"] if one not in runtime]
+    sources = [source for one in runtime for source in one["externalReferences"]]
+    pinned = re.findall(
+        rf"(?m)^{ARCHITECTURES[architecture].conda}/\S+ (\w+)", (ROOT / "deploy/python.lock").read_text()
+    )
+    assert sorted(source["hashes"][0]["content"] for source in sources) == sorted(pinned)
     assert subject["hashes"] == [{"alg": "SHA-256", "content": checksums(release)[package.name]}]
     listed = sorted((one["name"], one["version"]) for one in (subject, *components))
     assert listed == sorted((library.name, library.version) for library in installed)
     pins = re.findall(r"(?m)^(\S+)==(\S+)", (ROOT / "deploy/extras.lock").read_text())
     assert sorted((canonicalize_name(one["name"]), one["version"]) for one in components) == sorted(pins)
 
+    [tarball] = release.glob(f"*-{architecture}.tar.xz")
+    subprocess.run(
+        ["tar", "--extract", "--one-top-level=tree", "--strip-components=1", "-f", tarball], cwd=tmp_path, check=True
+    )
+    subprocess.run(["diff", "-rq", "--exclude=system", "tree", "usr/lib/keycluster/files"], cwd=tmp_path, check=True)
+    if architecture != native_architecture().name:
+        return
     python = [tmp_path / "usr/lib/keycluster/files/bin/python", "-I"]
     ask = "from cryptography.hazmat.backends.openssl import backend; print(backend.openssl_version_text())"
     linked = {(inner["name"], inner["version"]) for one in components for inner in one.get("components", ())}
     assert ("openssl", subprocess.check_output([*python, "-c", ask], text=True).split()[1]) in linked
     assert {"sqlite", "libyaml"} < {name for name, _ in linked}
     assert subprocess.check_output([*python, "-m", "keycluster", "--version"], text=True) == VERSION
+
+
+def test_both_architectures_have_the_same_bytecode(release: Path) -> None:
+    """Otherwise the result would depend on which of them the build machine has."""
+
+    def bytecode(tarball: Path) -> dict[str, bytes]:
+        with tarfile.open(tarball, "r|xz") as archive:
+            files = (member for member in archive if member.name.endswith(".pyc") and "_sysconfig" not in member.name)
+            return {
+                file.name.partition("/")[2]: hashlib.sha256(archive.extractfile(file).read()).digest() for file in files
+            }
+
+    amd64, arm64 = map(bytecode, sorted(release.glob("*.tar.xz")))
+    assert [name for name in amd64 if amd64[name] != arm64[name]] == []
 
 
 def test_a_later_build_in_another_environment_is_identical(release: Path, tmp_path: Path) -> None:
@@ -98,7 +132,7 @@ def test_a_later_build_in_another_environment_is_identical(release: Path, tmp_pa
         check_shown_output(PAGES["release"], script, shown)
 
 
-@pytest.mark.parametrize("source", ["*-any.whl", "*-linux_*.whl", "*.tar.gz", "git"])
+@pytest.mark.parametrize("source", ["*-any.whl", "*.tar.gz", "git"])
 def test_quick_start(release: Path, source: str, tmp_path: Path) -> None:
     home = tmp_path / "home"
     requirement = f"git+file://{release.parents[1]}" if source == "git" else next(release.glob(source))

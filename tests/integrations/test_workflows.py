@@ -63,18 +63,6 @@ def test_a_file_that_differs_between_the_architectures_stops_the_release(tmp_pat
     assert "any.whl differs between the architectures" in done.stdout
 
 
-def test_further_systems_contribute_only_their_own_files(tmp_path):
-    own = dict.fromkeys(["keycluster_1.cdx.json", "keycluster_1.deb"], "own")
-    common = dict.fromkeys(
-        ["keycluster-any.whl", "keycluster-cp315.whl", "keycluster.tar.gz", "keycluster.tgz"], "common"
-    )
-    add_build(tmp_path, "release", own | common)
-    (tmp_path / "builds").rename(tmp_path / "dist")
-    assert run_release_step("packages", "trim", tmp_path).returncode == 0
-    left = {path.name: path.read_text() for path in (tmp_path / "dist/release").iterdir()}
-    assert left == own | {"SHA256SUMS": checksums(own)}
-
-
 def test_a_damaged_file_stops_the_release(tmp_path):
     add_build(tmp_path, "amd64", {"amd64.deb": "whole"})
     (tmp_path / "builds/amd64/amd64.deb").write_text("who")

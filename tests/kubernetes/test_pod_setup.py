@@ -16,11 +16,11 @@ from keycluster.cli.common.secret_places import check_new_seals
 from keycluster.kubernetes.api_client import ApiError, KubernetesApi
 from keycluster.kubernetes.errors import SetupError
 from keycluster.kubernetes.pod_setup import PodSetup, Settings
-from keycluster.node.config import load_config
-from keycluster.node.identity.pki import to_pem
-from keycluster.node.seals.sealing import open_secrets
-from keycluster.node.seals.source import open_seal
-from keycluster.node.system.environment import real_environment
+from keycluster.node.common.identity.pki import to_pem
+from keycluster.node.common.seals.sealing import open_secrets
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.system.environment import real_environment
+from keycluster.node.kms.config import load_config
 from tests.support.officers import officer_options, run_approved
 from tests.support.ports import free_address
 from tests.support.waiting import wait_for

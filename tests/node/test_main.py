@@ -15,19 +15,19 @@ from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.paths import TESTS
 from tests.support.ports import free_address
 from tests.support.processes import start_node
-from tests.support.region.machines import Machines
+from tests.support.region.hosts import Hosts
 
 ROOT = TESTS.parent
 HSM_LINES_MAX = 42_000
 VERBOSE = {"PYTHONVERBOSE": "1"}
 HELPERS = (
-    "node.audit.packing",
-    "node.audit_tools.lookup.process",
-    "node.seals.pkcs11_helper",
+    "node.kms.audit.packing",
+    "trail.lookup.process",
+    "node.common.seals.pkcs11_helper",
     "node.hsm.token.pkcs11.worker",
-    "node.operations.private_key_check",
-    "node.system.page_cache",
-    "node.system.row_sum_process",
+    "node.kms.serving.private_key_check",
+    "node.common.system.page_cache",
+    "node.common.system.row_sum_process",
     "cli.common.seal_kms_helper",
 )
 
@@ -61,7 +61,7 @@ def ours(modules, pattern):
 def line_count(modules):
     paths = (ROOT / "keycluster" / name.replace(".", "/") for name in ours(modules, ""))
     files = (path / "__init__.py" if path.is_dir() else path.with_suffix(".py") for path in paths)
-    count = sum(file.read_text().count("\n") for file in files if file.exists())  # mypyc's library has no source.
+    count = sum(file.read_text().count("\n") for file in files)
     print(f"{count:,} lines of Keycluster")
     return count
 
@@ -73,42 +73,40 @@ def scrape(address):
 
 @pytest.mark.slow
 def test_a_running_kms_node_and_its_request_server_load_only_listed_code(tmp_path):
-    machines, metrics = Machines(tmp_path), free_address()
-    machines.configure("a", az="a", processes=2, settings=f'[metrics]\nlisten = "{metrics}"\n')
-    machines.init("a")
+    hosts, metrics = Hosts(tmp_path), free_address()
+    hosts.configure("a", az="a", processes=2, settings=f'[metrics]\nlisten = "{metrics}"\n')
+    hosts.init("a")
     with start_node(tmp_path / "a/node.toml", log=tmp_path / "log", env=os.environ | VERBOSE) as node:
-        node.wait_for_line("import 'keycluster.node.processes.run'")
-        node.wait_until(machines.leader)
-        machines.run("data", "encrypt", "--key", machines.run("key", "create"), given=b"secret")
+        node.wait_for_line("import 'keycluster.node.kms.processes.run'")
+        node.wait_until(hosts.leader)
+        hosts.run("data", "encrypt", "--key", hosts.run("key", "create"), given=b"secret")
         scrape(metrics)
         assert node.stop() == 0
     modules = imported(node.output())
     assert line_count(modules) > 0
     assert packages(modules) == listed("KMS")
     # `cli` has only a docstring. It is the package of the name by which request servers are started.
-    assert ours(modules, r"cli\.|client|console|simulations|node\.(audit_tools|(daemon|monitoring)\.hsm)") == set()
-    assert ours(modules, r"node\.hsm\b") == set()
+    assert ours(modules, r"cli\.|client|console|simulations|trail|officer|node\.hsm") == set()
 
 
 @pytest.mark.slow
 def test_a_running_hsm_node_loads_only_listed_code(tmp_path):
-    machines, metrics, config = Machines(tmp_path), free_address(), tmp_path / "a.toml"
+    hosts, metrics, config = Hosts(tmp_path), free_address(), tmp_path / "a.toml"
     ports = f'[kmip]\nlisten = "{free_address()}"\n[metrics]\nlisten = "{metrics}"\n'
     config.write_text(CONFIG.format(name="a", address=free_address()) + ports)
     (tmp_path / "passphrase").write_text("a long passphrase\n")
     officer = ("--tenant", "tenant", "--passphrase-file", "passphrase")
-    machines.run("hsm", "init", "--config", str(config), *officer)
+    hosts.run("hsm", "init", "--config", str(config), *officer)
     with start_node(config, is_hsm=True, log=tmp_path / "log", env=os.environ | VERBOSE) as node:
         node.wait_for_line("is up")
-        machines.run("hsm", "service-user", "list", *officer)
+        hosts.run("hsm", "service-user", "list", *officer)
         scrape(metrics)
         assert node.stop() == 0
     modules = imported(node.output())
     assert line_count(modules) < HSM_LINES_MAX
     assert packages(modules) == listed("HSM")
-    assert ours(modules, r"cli|console|simulations|node\.hsm\.officer") == set()
+    assert ours(modules, r"cli|console|simulations|trail|officer|node\.kms") == set()
     assert ours(modules, r"cluster\.(schema|policies|authorisation|state_machine|raft|leases)") == set()
-    assert ours(modules, r"node\.(config|run|member|consensus|operations|key_stores|processes)") == set()
 
 
 @pytest.mark.slow

@@ -220,7 +220,7 @@ def test_a_filter_keeps_the_entries_that_stand_for_the_principal(region):
     assert current_exposures(report)
 
 
-def test_replicating_is_an_escalation_and_related_keys_are_an_omission(region):
+def test_replicating_is_an_escalation_and_related_keys_are_out_of_scope(region):
     ann, client = region.user("ann", allow("kms:ReplicateKey")), RegionClient(region)
     single, related = region.key(), region.key(multi_region=True)
     for key in (single, related):
@@ -228,7 +228,9 @@ def test_replicating_is_an_escalation_and_related_keys_are_an_omission(region):
         assert (ann.principal in {path.principal for path in report.escalations}) is (key == related)
         assert not report.left_out
     auditor = region.user("auditor", allow(["keycluster:*", "iam:Get*", "kms:GetKeyPolicy", "kms:ListGrants"]))
-    assert "related keys" in RegionClient(region, auditor).run(key_access, related).left_out[0]
+    report = RegionClient(region, auditor).run(key_access, related)
+    assert "related keys" in report.not_covered
+    assert "related keys" not in repr(report.left_out)
 
 
 def test_public_access_outside_parties_and_a_lockout_are_risks(region):
@@ -303,7 +305,10 @@ def test_an_organisations_access_hides_no_public_path(region):
     role = decrypting_role(region, "open", trust_policy({"AWS": "*"}))
     [exposure] = current_exposures(RegionClient(region).run(key_access, key))
     assert role in exposure
-    assert public_findings(region)[0] == "Every account may call Decrypt, by assuming a role."
+    assert public_findings(region)[0] == (
+        "Every account may call Decrypt, by assuming a role. That depends on conditions, or on other accounts, for "
+        "Decrypt."
+    )
 
 
 def test_a_filter_tells_a_principal_without_access_from_a_typo(region):

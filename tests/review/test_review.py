@@ -118,6 +118,20 @@ def test_an_outsider_has_the_keys_of_its_account_and_the_public_ones(region):
     assert (subjects(review, "shared-key"), subjects(review, "public-key")) == ({*shared}, {public})
 
 
+def test_a_chain_through_another_account_or_a_condition_is_not_stated_as_fact(region):
+    region.ask(wire.CreateGrantRequest(key_id=region.key(), grantee_principal=OTHER_ROOT, operations=("Decrypt",)))
+    trusts = {"open": {}, "guarded": {"sts:ExternalId": "x"}}
+    roles = {
+        name: region.identities.create_role(name, trust_policy=trust_policy({"AWS": ROOT}, **tests))
+        for name, tests in trusts.items()
+    }
+    for name in trusts:
+        region.change(PutRolePolicy(name, "own", policy(allow("kms:Decrypt"))))
+    ann = region.user("ann", allow("sts:AssumeRole")).principal
+    rows = {row[4]: row[0] for row in csv_rows(review_of(region)) if row[1] == ann and row[0].endswith("-assume")}
+    assert rows == {roles["open"]: "can-assume", roles["guarded"]: "may-assume", OTHER_ROOT: "may-assume"}
+
+
 def test_an_outsider_has_the_keys_of_roles_that_trust_its_account(region):
     bob = region.user("bob", account=OTHER_ACCOUNT).principal
     region.key(AUDITED, allow("kms:Encrypt", bob))
@@ -146,7 +160,8 @@ def test_it_finds_unused_and_old_keys_and_credentials(region):
         snapshot.account = replace(snapshot.account, time=now + days * DAY_S, tracking_start_date=tracked)
         return review_account(snapshot, Thresholds(), quiet)
 
-    assert [(each.kind, each.subject) for each in after(89).findings] == [("unrotated-key", still)]
+    found = [(each.kind, each.subject) for each in after(89).findings]
+    assert found == [("unrotated-key", still), ("permanent-credential", ann.principal)]
     assert subjects(after(91), "unused-key") == {rotating, still}
     assert subjects(after(91), "unused-credential") == subjects(after(91), "old-credential") == {ann.principal}
     assert subjects(after(400), "unrotated-key") == {rotating, still}

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from tests.support.site.machine import debian_system
+from tests.support.site.host import debian_system
 from tests.support.site.packages import build_packages
 from tests.support.site.page import PAGES
 from tests.support.site.site import Site
@@ -27,7 +27,7 @@ def installed(tmp_path_factory, pytestconfig, packages):
     pytestconfig.add_cleanup(lambda: shutil.rmtree(directory))
     site = Site(directory)
     try:
-        site.prepare(debian_system(directory / "debian"), packages[1])
+        site.prepare(debian_system(directory / "debian"), packages.debian)
         assert f"These {site.install()} commands" in PAGES["install"]
         site.make_keys(KEYS)
         site.switch_off()

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from keycluster.node.system.commit import running_commit
+from keycluster.node.common.system.commit import running_commit
 from tests.support.full import FULL
 from tests.support.site.page import PAGES
 from tests.support.site.slips import SLIPS

@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 
 from keycluster import SyncKeyClient, Tag, read_endpoints
-from keycluster.node.config import load_config
-from keycluster.node.links.supervisor import PING_EVERY_S
-from tests.support.region.machines import Machines
+from keycluster.node.kms.config import load_config
+from keycluster.node.kms.upkeep.links.supervisor import PING_EVERY_S
+from tests.support.region.hosts import Hosts
 from tests.support.region.standby_sites import create_identities
 from tests.support.shown_output import check_shown_output
 from tests.support.site.page import PAGES, ROOT, blocks
@@ -30,7 +30,7 @@ BLOCKS = blocks("sh", PAGES["failback"])
 SHARES = ("--shares-file", "shares/share-1.txt")
 
 
-class Site(Machines):
+class FailbackSite(Hosts):
     """A region of one node, `n`. Its archive and its trail outlive that."""
 
     def __init__(self, folder):
@@ -93,7 +93,7 @@ class Site(Machines):
 def sites(tmp_path):
     """Yields both regions, and two replicated keys. The first is `alias/app`."""
     with ExitStack() as stack:
-        east, west = (Site(tmp_path / name) for name in ("east", "west"))
+        east, west = (FailbackSite(tmp_path / name) for name in ("east", "west"))
         offers = {}
         for one, other in ((east, west), (west, east)):
             stack.callback(one.end)

@@ -9,16 +9,16 @@ from datetime import UTC, datetime
 
 import pytest
 
-from keycluster.node.monitoring.snapshot import NO_RECORDS
+from keycluster.node.kms.monitoring.snapshot import NO_RECORDS
 from tests.support.integrations.minio import PASSWORD, USER
-from tests.support.site.packages import build_release
+from tests.support.site.packages import NEXT_TARBALL
 from tests.support.site.page import PAGES, blocks
 from tests.support.site.site import ACCESS_KEY, CONFIG, HERE, TANG, Site, section, typed_shares
 from tests.support.site.slips import DISK_BY_HAND, ENVIRONMENT
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
-ACCOUNT, TEAM = "123456789012", "payments"
+ACCOUNT = "123456789012"
 COMMANDS_MAX = 15
 PASSPHRASE = [("officer's key: ", "correct horse battery staple"), ("Once more: ", "correct horse battery staple")]
 WRITTEN_DOWN = [("written down: ", "yes")]
@@ -205,6 +205,7 @@ def test_majority_lost_and_an_absent_mount(site: Site) -> None:
     desk, machine = site.desk, site["a"]
     site.make_keys(20)
     site.lose("bc")
+    wait_for(machine.file("/var/lib/keycluster/data/quorum-lost").exists)  # No operator reacts before the node does.
     with section("runbook", "Majority lost") as step:
         shown = step(machine, [("Type yes: ", "yes")])
     assert "known missing  nothing" in shown
@@ -224,21 +225,17 @@ def test_majority_lost_and_an_absent_mount(site: Site) -> None:
     wait_for(lambda: "not backed up: 0 keys" in desk.run("keycluster status"))
 
 
-def test_upgrade(site: Site, packages, tmp_path) -> None:
-    """With the package, and with wheels. tests/region/test_upgrade.py covers different releases, under load."""
+def test_upgrade(site: Site, packages) -> None:
+    """With the package and the tarball. tests/region/maintenance/test_upgrade.py has two releases under load."""
     desk, packaged, other = site.desk, site["a"], site.add("d", is_empty=True)
-    shutil.copytree(packages[0], other.file("wheels"))
-    with section("packages", "Without the package") as step:
-        step(other)
-        step(other)
+    shutil.copy(packages.tarball, other.file("."))
+    other.run("tar -xf keycluster-*.tar.xz; keycluster-*/install; rm -r keycluster-*/")
     site.join(other, "room-d")
-    build_release(tmp_path, ".post1")
-    shutil.copy(next(tmp_path.glob("*.whl")), other.file("wheels"))
+    other.run(NEXT_TARBALL)
     packaged.run("dpkg --install keycluster_*.deb")
     assert "from a new package is installed" in site.doctor()["upgrade"]
     assert "(restart due)" in desk.run("keycluster status")
 
-    # Unlike OpenSSL, this library is the system's in every build of Python.
     library, pid = "/usr/lib/*/libm.so.6", "systemctl show --property=MainPID keycluster"
     before = packaged.run(pid)
     shown = packaged.run(f"cp {library} new; mv new {library}; needrestart -r a -l < /dev/null | cat")
@@ -249,7 +246,7 @@ def test_upgrade(site: Site, packages, tmp_path) -> None:
         step(packaged)
         step(other)
         shown = step(desk)
-    assert re.search(r" d .* serves .*\.post1\n", shown)
+    assert re.search(r" d .* serves .*\.post1 01234567\n", shown)
     assert "restart due" not in shown
     assert "different releases" in site.doctor()["upgrade"]
     site.check_application()
@@ -276,6 +273,7 @@ def test_disk_full_and_clock_off(site: Site) -> None:
     shutil.copy(HERE / "wrong_clock.py", machine.file("."))
     modules = "/usr/lib/keycluster/current/lib/*/site-packages"
     machine.run(f"cd {modules}; install ~/wrong_clock.py .; echo import wrong_clock > clock.pth")
+    machine.run("echo import site >> /usr/lib/keycluster/current/python._pth")
     machine.run("systemctl restart keycluster; echo 120 > /run/clock-offset")
     wait_for(lambda: "clock is off" in str(site.status()["b"]["warnings"]))
     with section("runbook", "Clock off") as step:
@@ -353,29 +351,46 @@ def test_reuse_a_damaged_nodes_machine(site: Site) -> None:
 
 
 def test_key_compromised(site: Site) -> None:
-    """A machine is stolen, with its seal and both kinds of access keys."""
-    desk, stolen = site.desk, "b"
-    desk.run(f"keycluster access-key create --account {TEAM} --save applications.json")
-    desk.run("cp region.json operators.json")
-    operators, applications = map(site.access_key_id, ("operators.json", "applications.json"))
-    key = desk.run("keycluster key create").strip()
-    site.lose("b")
-    with section("runbook", "A machine, or a copy of its disk") as step:
-        shown = step(desk, NODE=stolen)
-        assert shown.index(operators) < shown.index(applications)
-        [fingerprint] = re.findall(r"with the fingerprint (\w+)", shown)
-        assert fingerprint in step(site["a"])
-        with section("runbook", "An operator's access key") as inner:
-            inner(desk, STOLEN=operators, ACCOUNT=ACCOUNT)
-            inner(desk)
-        with section("runbook", "An application's access key") as inner:
-            inner(desk, STOLEN=applications, ACCOUNT=TEAM)
-        step(desk, KEY=key)
-    site.join(site.add("b"), "room-b")
-    site.update_proxy()
-    assert site.is_refused("operators.json")
+    """An application's access key is stolen, then an operator's, and then a machine with its seal."""
+    desk = site.desk
+    desk.run("keycluster iam access-key create --user billing --save applications.json --endpoints payments.json")
+    with section("runbook", "An application's access key") as step:
+        assert "user/billing" in step(desk, STOLEN=site.access_key_id("applications.json"))
+        step(desk, NAME="billing")
     assert site.is_refused("applications.json")
     site.check_application("new.json")
+
+    desk.run("cp region.json operators.json")
+    with section("runbook", "An operator's access key") as step:
+        step(desk, STOLEN=site.access_key_id("operators.json"), ACCOUNT=ACCOUNT)
+        step(desk)
+    assert site.is_refused("operators.json")
+    with section("theft", "Without a stolen node") as step:
+        step(desk)
+
+    site.lose("b")
+    with section("theft", "Declare the theft") as step:
+        [fingerprint] = re.findall(r"with the fingerprint (\w+)", step(desk, NODE="b"))
+        assert fingerprint in step(site["a"])
+    with section("theft", "Lock the thief out") as step:
+        step(desk)
+    assert all(map(site.is_refused, ("payments.json", "new.json")))
+    with section("theft", "Let the accounts back in") as step:
+        step(desk)
+    with section("theft", "See what is left") as step:
+        step.last_command_may_fail = True  # Items are open.
+        step(desk)
+    with section("theft", "Rotate the keys") as step:
+        step(desk, [("Type yes: ", "yes")])
+    with section("theft", "Disable the exposed material") as step:
+        step(desk)
+    with section("theft", "Finish") as step:
+        step(desk, ACCOUNT=ACCOUNT)
+    desk.run("keycluster theft status --endpoints safe.json")
+    desk.run("keycluster theft enable-material; mv roots/*.json owner.json")
+    site.join(site.add("b"), "room-b")
+    site.update_proxy()
+    site.check_application("owner.json")
 
 
 @contextmanager

@@ -12,7 +12,7 @@ import pytest
 
 from keycluster import SyncKeyClient, errors
 from keycluster.cli import main as cli_main
-from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
+from tests.support.node.common.system.s3_server import CREDENTIALS, moto_server, without_proxies
 from tests.support.region.standby_sites import ROUND_TRIP_S, StandbySites, applications
 from tests.support.shown_output import check_shown_output
 from tests.support.site.page import PAGES, blocks

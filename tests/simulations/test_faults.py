@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from itertools import pairwise
 
+import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -110,6 +111,6 @@ def test_leaps_stay_near_true_time(seed: int, leapt_ns: int) -> None:
 @given(FAULTS)
 def test_a_fault_crosses_as_json(fault: Fault) -> None:
     """It keeps its own random numbers after the round trip."""
-    again = Fault.from_json(fault.to_json())
+    again = msgspec.convert(fault.to_json(), Fault)
     assert again == fault
     assert again.rng().random() == fault.rng().random()

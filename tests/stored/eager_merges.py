@@ -3,7 +3,7 @@
 import sys
 
 from keycluster.cli.main import main
-from keycluster.node.audit.summaries import merge_schedule
+from keycluster.node.kms.audit.summaries import merge_schedule
 
 if __name__ == "__main__":
     merge_schedule.EVERY_S = merge_schedule.STAGGER_S = 1

@@ -7,7 +7,7 @@ import os
 import sys
 
 from keycluster.cli.main import main
-from keycluster.node.hsm.officer import rotation
+from keycluster.officer import rotation
 
 continue_at = rotation._continue_at
 

@@ -34,7 +34,7 @@ from keycluster.cluster.wire.operations import Tag
 from keycluster.cluster.wire.pkcs11 import CKR
 from keycluster.node.hsm.config import load_hsm_config
 from tests.support.node.hsm.token.devices import softhsm_device
-from tests.support.node.hsm.token.faults import Faults, build
+from tests.support.node.hsm.token.faults import TokenFaults, build
 from tests.support.region import buggy_handler
 from tests.support.region.archived_region import until_archived
 from tests.support.released import install_test_libraries, released_python
@@ -99,7 +99,7 @@ COMMAND_SEAL = 'kind = "command"\ncommand = ["echo", "0Dq3Zb8kq1mUuYl5o2xWc7Hn4t
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class PlannedNode:
     """A planned node, with its own loopback address."""
 
     name: str
@@ -134,13 +134,13 @@ class Machine:
 
 
 THREE = (
-    Machine("a1", "room-a", f"{NETWORK}.1"),
-    Machine("b1", "room-b", f"{NETWORK}.2"),
-    Machine("c1", "room-c", f"{NETWORK}.3", seals=(PASSPHRASE_SEAL,)),
+    PlannedNode("a1", "room-a", f"{NETWORK}.1"),
+    PlannedNode("b1", "room-b", f"{NETWORK}.2"),
+    PlannedNode("c1", "room-c", f"{NETWORK}.3", seals=(PASSPHRASE_SEAL,)),
 )
-REMOVED = Machine("d1", "room-c", f"{NETWORK}.4", role="learner")
+REMOVED = PlannedNode("d1", "room-c", f"{NETWORK}.4", role="learner")
 """Joins the three-node region and leaves again. Its row stays permanently."""
-REMOTE = Machine(
+REMOTE = PlannedNode(
     "e1", "room-e", f"{NETWORK}.5", seals=(KEY_FILE_SEAL, COMMAND_SEAL, PASSPHRASE_SEAL), region="on-prem-2"
 )
 """The only node of the linked region."""
@@ -153,7 +153,7 @@ class Recording(StoredRegion):
         super().__init__(folder, released_python(RELEASE))
         self._access = ("--endpoints", folder / ENDPOINTS)
 
-    def found(self, machine: Machine, program: tuple[str, ...] = KEYCLUSTER) -> None:
+    def found(self, machine: PlannedNode, program: tuple[str, ...] = KEYCLUSTER) -> None:
         if not self.config(machine.name).exists():
             machine.configure(self.folder)
         config = ("--config", self.config(machine.name))
@@ -161,7 +161,7 @@ class Recording(StoredRegion):
         self.start(machine.name, program=program)
         trio.run(self.serve)
 
-    def admit(self, machine: Machine) -> None:
+    def admit(self, machine: PlannedNode) -> None:
         """Runs `node create-token`, `node join` and `node run`, and adds the new node to the endpoints file."""
         machine.configure(self.folder)
         token = self.folder / "token"
@@ -176,17 +176,17 @@ class Recording(StoredRegion):
         self._list([*self._listed(), machine.endpoint])
         trio.run(self.serve)
 
-    def remove(self, machine: Machine) -> None:
+    def remove(self, machine: PlannedNode) -> None:
         """Returns once the node is out of the region."""
         self.run(*KEYCLUSTER, "node", "remove", *self._access, machine.name)
         self.end(machine.name)
         self._list([node for node in self._listed() if node["id"] != machine.name])
 
-    def lead(self, machine: Machine) -> None:
+    def lead(self, machine: PlannedNode) -> None:
         """Transfers leadership, so that the log has several terms."""
         self.run(*KEYCLUSTER, "region", "transfer-leader", *self._access, machine.name)
 
-    def fill(self, removed: Sequence[Machine]) -> None:
+    def fill(self, removed: Sequence[PlannedNode]) -> None:
         """Stores the user data, and writes the manifest."""
         names = (machine.name for machine in removed)
         (self.folder / MANIFEST).write_text(self.run(FOLDER / "fill.py", self.folder / ENDPOINTS, *names))
@@ -263,7 +263,7 @@ class Recording(StoredRegion):
         (self.folder / HEAD).write_text(self.run(*KEYCLUSTER, "audit", "head", *self._access))
         self.run(*KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD)
 
-    async def leave_records_in_spool(self, machine: Machine) -> None:
+    async def leave_records_in_spool(self, machine: PlannedNode) -> None:
         """Kills the node before it has delivered the record of its last call."""
         async with KeyClient(self.endpoints(machine.name)) as client:
             await client.at(machine.name).encrypt(
@@ -337,7 +337,7 @@ def node_from_setup(region: Recording) -> list[str]:
 
 def two_timelines(region: Recording) -> list[str]:
     """The nodes have a bug planted in CreateGroup's handler, since nothing else makes a command void."""
-    first = Machine("a1", "room-a", f"{NETWORK}.30", settings=f'[archive]\nobjects = "../{ARCHIVE}"\n')
+    first = PlannedNode("a1", "room-a", f"{NETWORK}.30", settings=f'[archive]\nobjects = "../{ARCHIVE}"\n')
     region.found(first, BUGGY)
     region.create_recovery_key()
     lost, shared, index = trio.run(fill_lost_timeline, region)
@@ -407,7 +407,7 @@ async def encrypted_after_rotation(client: KeyClient, key: str) -> bytes:
 
 
 def hsm_rotation(region: Recording, *, first_host: int, is_interrupted: bool) -> list[str]:
-    region.found(Machine("a1", "room-a", f"{NETWORK}.{first_host}"))
+    region.found(PlannedNode("a1", "room-a", f"{NETWORK}.{first_host}"))
     region.found_hsm_cluster(first_host + 1)
     region.fill_features()
     region.fill_hsm_cluster()
@@ -423,7 +423,7 @@ def hsm_rotation(region: Recording, *, first_host: int, is_interrupted: bool) ->
 
 def automatic_hsm_backups(region: Recording) -> list[str]:
     """The application key "later" is missing from each member's first backup."""
-    region.found(Machine("a1", "room-a", f"{NETWORK}.60"))
+    region.found(PlannedNode("a1", "room-a", f"{NETWORK}.60"))
     region.found_hsm_cluster(61)
     region.fill_features()
     region.fill_hsm_cluster()
@@ -438,7 +438,7 @@ def automatic_hsm_backups(region: Recording) -> list[str]:
 
 def standby_and_quorum(region: Recording) -> list[str]:
     settings = f'[archive]\nobjects = "../{ARCHIVE}"\n'
-    region.found(Machine(MAIN, "site-a", f"{NETWORK}.70"))
+    region.found(PlannedNode(MAIN, "site-a", f"{NETWORK}.70"))
     region.operate("recovery-key", "create", "--shares", "2/3", "--shares-to", "former-shares")
     region.create_recovery_key("--replace")
     region.stop()  # The archive begins only now, so that one set of shares opens all of it.
@@ -448,7 +448,7 @@ def standby_and_quorum(region: Recording) -> list[str]:
     ciphertexts = trio.run(lose_keys_in_rollback, region)
     rotated, returned, lost = ciphertexts
 
-    region.admit(Machine(STANDBY, "site-b", f"{NETWORK}.71", role="learner", settings=settings))
+    region.admit(PlannedNode(STANDBY, "site-b", f"{NETWORK}.71", role="learner", settings=settings))
     for voter in (STANDBY, MAIN):
         region.operate("region", "switchover", voter)
 
@@ -506,9 +506,9 @@ async def leave_request_open(region: Recording) -> str:
 def device_key_and_cbc_seal(region: Recording) -> list[str]:
     """The device lacks AES-GCM while it seals the KMS node. The key store also has a ciphertext from before."""
     device = softhsm_device(region.folder / DEVICE, "seal", "data")
-    faults = Faults(build(region.folder), region.folder / "faults")
+    faults = TokenFaults(build(region.folder), region.folder / "faults")
     faults.order("gcm", f"{CKR.MECHANISM_INVALID.value} always")
-    machine = Machine("a1", "room-a", f"{NETWORK}.80", seals=())
+    machine = PlannedNode("a1", "room-a", f"{NETWORK}.80", seals=())
     machine.configure(region.folder)
     configure_device(region, faults.around(device))
     region.found(machine)
@@ -542,7 +542,7 @@ async def encrypted_under_new_store_key(region: Recording) -> bytes:
 def summarised_trail(region: Recording) -> list[str]:
     """The node runs across a midnight. So the first day has a day summary, and the second a key inventory."""
     region.set_clock(time.time() // DAY_S * DAY_S - 90)
-    region.found(Machine("a1", "room-a", f"{NETWORK}.90"))
+    region.found(PlannedNode("a1", "room-a", f"{NETWORK}.90"))
     trio.run(use_keys, region)
     wait_for(lambda: "KeyInventory" in region.run(*KEYCLUSTER, "audit", "query", TRAIL), seconds_max=180)
     time.sleep(4 * DIGEST_S)
@@ -565,7 +565,7 @@ async def use_keys(region: Recording) -> None:
 def accounts_in_each_state(region: Recording) -> list[str]:
     """The accounts are created and closed nine days ago. Today one is erased, and the node finishes the past days."""
     region.set_clock(time.time() - 9 * DAY_S)
-    region.found(Machine("a1", "room-a", f"{NETWORK}.120"))
+    region.found(PlannedNode("a1", "room-a", f"{NETWORK}.120"))
     (region.folder / PLAINTEXT).write_bytes(MESSAGE)
     for name in STATES:
         region.operate("account", "create", name, "--save", f"{name}.json")
@@ -601,7 +601,7 @@ def accounts_in_each_state(region: Recording) -> list[str]:
 
 def killed_under_load(region: Recording, *, first_host: int, is_dead: bool) -> list[str]:
     """The last node is killed first, so its log lags. If it `is_dead`, it stays a member, but its disk is lost."""
-    machines = [Machine(f"{az}1", f"room-{az}", f"{NETWORK}.{host}") for host, az in enumerate("abc", first_host)]
+    machines = [PlannedNode(f"{az}1", f"room-{az}", f"{NETWORK}.{host}") for host, az in enumerate("abc", first_host)]
     region.found(machines[0])
     for machine in machines[1:]:
         region.admit(machine)

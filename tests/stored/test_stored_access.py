@@ -10,10 +10,9 @@ import trio
 
 from keycluster import KeyClient, errors
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.audit_tools.reading.lifecycles import Month
-from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.reading.usage import BilledTrail, count_usage
-from tests.support.node.audit_tools.reading.delivered import Heard
+from keycluster.trail.reading.lifecycles import Month
+from keycluster.trail.reading.sources import DirectorySource
+from keycluster.trail.reading.usage import BilledTrail, count_usage
 from tests.support.stored.access import (
     ACCOUNT,
     SESSIONS,
@@ -36,6 +35,7 @@ from tests.support.stored.stored_region import (
     StoredRegion,
     runnable,
 )
+from tests.support.trail.reading.delivered import Heard
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same archive.

@@ -14,7 +14,7 @@ from cryptography import x509
 
 from keycluster import KeyClient
 from keycluster.client.endpoints import read_endpoints
-from keycluster.node.config import load_config
+from keycluster.node.kms.config import load_config
 from keycluster.simulations.torture.records import read_journals
 from tests.support.stored.access import USERS, access_of, check_replicated_keys, check_rights
 from tests.support.stored.contents import check_description, check_use

@@ -6,23 +6,23 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.parser import find_command
 from keycluster.cli.tree import build_parser
-from keycluster.node.main import parse_server_command
+from keycluster.node.main import SERVERS, parse_server_command
 from tests.stored.record_interface import parsed
+from tests.support.cli.arguments import find_command
 
 RELEASED = json.loads(Path(__file__).with_name("interface.json").read_text())
 INSTALLED = {
-    # The systemd units of 0.6.0.
-    "node --config /etc/keycluster/node.toml": "node run",
+    # The systemd units of 0.7.0.
+    "node run --config /etc/keycluster/node.toml": "node run",
     "hsm run --config /etc/keycluster-hsm/hsm.toml": "hsm run",
-    "backup --endpoints /etc/keycluster-backup/backup.json --to s3://backups --keep 14": "backup create",
+    "backup create --endpoints /etc/keycluster-backup/backup.json --to s3://backups --keep 14": "backup create",
     "console --endpoints /etc/keycluster-console/endpoints.json": "console",
     # Its Helm chart.
-    "kubernetes-init --settings /run/keycluster-config/settings.json --pod p --host h": "kubernetes init-pod",
+    "kubernetes init-pod --settings /run/keycluster-config/settings.json --pod p --host h": "kubernetes init-pod",
     "seal change --config /run/keycluster/node.toml --sync": "seal change",
-    "node --config /run/keycluster/node.toml": "node run",
-    "backup --endpoints=/run/keycluster-backup/endpoints.json --to=/var/lib/keycluster-backup --keep=14": (
+    "node run --config /run/keycluster/node.toml": "node run",
+    "backup create --endpoints=/run/keycluster-backup/endpoints.json --to=/var/lib/keycluster-backup --keep=14": (
         "backup create"
     ),
     "endpoints export /run/keycluster/endpoints.json --endpoints=/run/keycluster-backup/endpoints.json": (
@@ -31,16 +31,13 @@ INSTALLED = {
     "console --endpoints=/run/keycluster/endpoints.json --listen=0.0.0.0:8400 --url=https://example.net "
     "--tls-certificate=tls.crt --tls-key=tls.key --oidc-issuer=https://example.net --oidc-client-id=c "
     "--oidc-role=arn:aws:iam::123456789012:role/a": "console",
-    # Its manifest of the KMS plugin, its image and its Compose file.
-    "kubernetes-kms --endpoints=/etc/keycluster-kms/plugin.json --key=alias/kubernetes "
+    # Its manifest of the KMS plugin, and its Compose file.
+    "kubernetes run-plugin --endpoints=/etc/keycluster-kms/plugin.json --key=alias/kubernetes "
     "--socket=/var/lib/keycluster-kms/kms.sock": "kubernetes run-plugin",
-    "node run --config /etc/keycluster/node.toml": "node run",
     "dev --dir=/tmp/region --nodes=1 --listen=0.0.0.0 --port-base=7801 --seed-file=/seed.toml "
     "--access-key-id=AKIATESTROOTTESTROOT --secret-access-key=not-a-secret-only-for-tests": "dev",
-    # The unit in the HSM guides of 0.2.0 and 0.3.0.
-    "hsm node --config /etc/keycluster/hsm-a.toml": "hsm run",
 }
-"""Maps the command lines that releases have installed on users' machines to the commands that they must run."""
+"""Maps the command lines that the previous release installs on users' machines to the commands that they must run."""
 NEW_DEFAULTS = {"key list": {"limit": "None"}}
 """The defaults that changed on purpose. The changelog has the upgrade step of each."""
 
@@ -62,7 +59,7 @@ def test_an_installed_command_line_runs_its_command(line, command):
     root = build_parser(words)
     assert root.parse_args(words).run is find_command(root, command).get_default("run")
     if command in ("node run", "hsm run"):
-        assert parse_server_command(words) == parse_server_command([*command.split(), *words[-2:]]) is not None
+        assert parse_server_command(words).server is SERVERS[tuple(command.split())]
 
 
 @pytest.mark.parametrize("name", RELEASED["imports"])

@@ -43,13 +43,13 @@ from keycluster.cluster.schema.region.rotation import AuthorityRecord, Generatio
 from keycluster.cluster.schema.region.voids import VoidsRecord
 from keycluster.cluster.schema.requests import PrincipalRecord, RequestOrderRecord, RequestRecord
 from keycluster.cluster.types import LogIndex
-from keycluster.node.config import load_config
-from keycluster.node.membership.join_token import parse_join_token
-from keycluster.node.seals.sealing import open_secrets
-from keycluster.node.seals.source import open_seal
-from keycluster.node.settings.seals import SealConfig, SealKind
-from keycluster.node.storage.data_directory import Stores, open_stores
-from keycluster.node.system.environment import real_environment
+from keycluster.node.common.seals.sealing import open_secrets
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.settings.seals import SealConfig, SealKind
+from keycluster.node.common.system.environment import real_environment
+from keycluster.node.kms.config import load_config
+from keycluster.node.kms.upkeep.data_directory import Stores, open_stores
+from keycluster.node.kms.upkeep.membership.join_token import parse_join_token
 from tests.support.stored.stored_region import ARCHIVES, PASSPHRASE, Manifest, recordings, unpack
 
 ALL = 1_000_000

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from keycluster.node.config import load_config
+from keycluster.node.kms.config import load_config
 from tests.support.stored.contents import check_contents
 from tests.support.stored.features import TIMEOUT_S
 from tests.support.stored.stored_region import (

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from keycluster.node.kms.audit.region_marks import REGION_MARKS
 from tests.support.stored.stored_region import BILL, KEYCLUSTER, TRAIL, recordings, unpack
 
 SUMMARISED = recordings("summaries")
@@ -15,6 +16,9 @@ def test_summaries_verify_and_give_the_releases_bill(name, tmp_path):
     then = json.loads((tmp_path / BILL).read_text())
     assert any(row["operation"] == "Encrypt" for row in then["calls"])
     usage = (*KEYCLUSTER, "audit", "usage", TRAIL, "--account", then["account"], "--month", then["month"], "--json")
+    # The changelog's step for a complete store that no node of 0.8.0 has delivered to.
+    [own] = (tmp_path / TRAIL).glob(f"AWSLogs/{then['account']}/CloudTrail/*")
+    (tmp_path / TRAIL / REGION_MARKS / own.name).mkdir(parents=True)
     for options in ((), ("--no-summaries",)):
         now = json.loads(region.run(*usage, *options))
         assert now["calls"] == then["calls"]

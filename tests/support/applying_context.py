@@ -20,11 +20,11 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import ClusterTime, NodeId, RunningTime
 from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.consensus.interface import MemberStatus
-from keycluster.node.operations.framework.invocation import Invocation, carry_out
-from keycluster.node.operations.framework.node_context import NodeContext
-from keycluster.node.operations.framework.slow import NotComputedYet, SliceDone
-from keycluster.node.operations.registry import HANDLERS, response_type
+from keycluster.node.kms.serving.framework.invocation import Invocation, carry_out
+from keycluster.node.kms.serving.framework.node_context import NodeContext
+from keycluster.node.kms.serving.framework.slow import NotComputedYet, SliceDone
+from keycluster.node.kms.serving.registry import HANDLERS, request_type, response_type
+from keycluster.node.kms.upkeep.consensus.interface import MemberStatus
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.support.context_on_memory import REGION, SeededEntropy, StillConsensus
 from tests.support.identity_machine import IdentityMachine
@@ -116,7 +116,7 @@ class ApplyingContext:
     def ask(self, operation: str, *, caller: Caller | None = None, **members: Any) -> Any:
         """Calls any KMS operation, with the request's fields as keyword arguments."""
         carry = self.write if OPERATIONS[operation].plane is Plane.WRITE else self.read
-        return carry(operation, getattr(wire, f"{operation}Request")(**members), caller=caller)
+        return carry(operation, request_type(OPERATIONS[operation])(**members), caller=caller)
 
     def create_key(self, *, caller: Caller | None = None, **members: Any) -> str:
         """Creates a key and returns its id."""

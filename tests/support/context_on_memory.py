@@ -39,10 +39,10 @@ from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import AccountId, ClusterTime, Instant, KeyId, LogIndex, NodeId, RunningTime
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.consensus.interface import MemberStatus, StateCache, StateCopy
-from keycluster.node.operations.framework.invocation import carry_out
-from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX, NodeContext
-from keycluster.node.operations.registry import HANDLERS
+from keycluster.node.kms.serving.framework.invocation import carry_out
+from keycluster.node.kms.serving.framework.node_context import CACHE_BYTES_MAX, NodeContext
+from keycluster.node.kms.serving.registry import HANDLERS
+from keycluster.node.kms.upkeep.consensus.interface import MemberStatus, StateCache, StateCopy
 
 REGION = "us-east-1"
 ACCOUNT = AccountId("123456789012")

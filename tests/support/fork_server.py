@@ -25,8 +25,8 @@ TESTS = Path(__file__).resolve().parents[1]
 PROGRAMS = (
     ["-m", "keycluster"],
     ["-P", "-m", "keycluster"],
-    ["-P", "-m", "keycluster.node.audit.packing"],
-    ["-P", "-m", "keycluster.node.audit_tools.lookup.process"],
+    ["-P", "-m", "keycluster.node.kms.audit.packing"],
+    ["-P", "-m", "keycluster.trail.lookup.process"],
     ["-P", "-m", "keycluster.node.hsm.token.pkcs11.worker"],
     ["-m", "tests.support.region.killed_command"],
     [str(TESTS / "stored/later.py")],
@@ -82,7 +82,7 @@ class ForkServer:
         return is_known and not any(name.startswith(READ_AT_START) for name, _ in changed)
 
     def _start(self, given) -> int:
-        from keycluster.node.system.hardening import _prctl
+        from keycluster.node.common.system.hardening import _prctl
 
         umask = int(Path("/proc/self/status").read_text().partition("Umask:")[2].split()[0], 8)
         call = {
@@ -211,13 +211,13 @@ def _finalise(status: int) -> int:
 
 
 def _import_everything() -> None:
-    packages = import_module("keycluster.node.daemon.packages")
+    packages = import_module("keycluster.node.common.daemon.packages")
     packages.exclude_unused_packages()
     command_line = import_module("keycluster.cli")
     for module in pkgutil.walk_packages(command_line.__path__, "keycluster.cli."):
         if not module.name.startswith(("keycluster.cli.testing.", "keycluster.cli.demo")):
             import_module(module.name)
-    for name in ("node.daemon.kms", "node.daemon.hsm", "client.key_client", "client.sync_client"):
+    for name in ("node.kms.daemon", "node.hsm.daemon", "client.key_client", "client.sync_client"):
         import_module(f"keycluster.{name}")
     import_module("keycluster.cluster.wire.struct_types").learn_struct_types()
     for name in packages.UNUSED_PACKAGES:  # Commands may need them.

@@ -7,7 +7,7 @@ from keycluster.cluster.policies import KEYS
 from keycluster.cluster.policies.conditions import ALL, ANY, IF_EXISTS
 from keycluster.cluster.policies.operators import OPERATORS
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.node.operations.handlers.audit.trails import TRAIL_HANDLERS
+from keycluster.node.kms.serving.handlers.audit.trails import TRAIL_HANDLERS
 from tests.support.expensive_requests import MANY_NAMES, NAME, PAIR, SHAPES, SPELLINGS, Build, Shape, deny
 
 ACTIONS = {one.action for one in (*OPERATIONS.values(), *(row[0] for row in TRAIL_HANDLERS)) if one.action}

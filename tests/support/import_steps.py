@@ -4,7 +4,7 @@ import pytest
 
 from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.types import SECOND
-from keycluster.node.operations.maintenance import Maintenance
+from keycluster.node.kms.upkeep.maintenance import Maintenance
 from tests.support.applying_context import NODE
 
 

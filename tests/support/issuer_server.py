@@ -16,8 +16,8 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_der_private_key
 
-from keycluster.node.identity import pki
-from keycluster.node.system.environment import RealEntropy
+from keycluster.node.common.identity import pki
+from keycluster.node.common.system.environment import RealEntropy
 from tests.support.token_issuer import key_set
 
 DOCUMENT = "/.well-known/openid-configuration"

@@ -3,9 +3,9 @@
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.schema.multi_region.links import LinkRecord, LinkState
 from keycluster.cluster.schema.region.records import RegionRecord
-from keycluster.node.links.keys import new_link_keys
-from keycluster.node.links.offers import fingerprint, write_offer
-from keycluster.node.system.environment import RealEntropy
+from keycluster.node.common.system.environment import RealEntropy
+from keycluster.node.kms.upkeep.links.keys import new_link_keys
+from keycluster.node.kms.upkeep.links.offers import fingerprint, write_offer
 
 
 def made_up_offer(region: str, to_region: str, accounts: tuple[str, ...], *, region_id: str = "a" * 32):

@@ -2,12 +2,16 @@
 
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from keycluster.cli.common.approval_files import read_signed_file, write_signed_file
+from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.crypto.approvals import public_der, sign_approval
 from keycluster.cluster.wire.approvals import ApprovalRequest, Approver, Quorum
 from tests.support.waiting import wait_for
@@ -62,3 +66,26 @@ def run_approved(folder, *words, names="ab"):
             process.kill()
     assert process.returncode == 0
     return output, request.challenges[0].command
+
+
+@contextmanager
+def officers_at_work(inbox):
+    """Approves every request. Yields their descriptions."""
+    approved, is_over = {}, threading.Event()
+
+    def watch():
+        while not is_over.wait(0.05):
+            for path in set(inbox.glob("*.request")) - approved.keys():
+                with suppress(CommandFailed):  # The command has ended.
+                    request = read_signed_file(path, ApprovalRequest)
+                    approved[path] = request.challenges[0].command
+                    for name in "ab":
+                        write_signed_file(inbox / f"{path.stem}-{name}.approval", sign_approval(request, KEYS[name]))
+
+    with ThreadPoolExecutor(1) as thread:
+        watching = thread.submit(watch)
+        try:
+            yield approved.values()
+        finally:
+            is_over.set()
+            watching.result()

@@ -64,7 +64,7 @@ def imitate(system):
     sys.addaudithook(_hide_linux)
     tables = [_NOT_ON_MACOS]
     if system == "Windows":
-        sys.modules["keycluster.node.system.descriptors"] = None  # `ctypes.CDLL(None)` fails there.
+        sys.modules["keycluster.node.common.system.descriptors"] = None  # `ctypes.CDLL(None)` fails there.
         shutil._rmtree_impl = shutil._rmtree_unsafe  # As `shutil` chooses it without descriptors of directories.
         tables.append(_NOT_ON_WINDOWS_EITHER)
         sys.modules.update(dict.fromkeys(_MODULES_NOT_ON_WINDOWS))
@@ -72,7 +72,7 @@ def imitate(system):
         for module, names in table.items():
             for name in names.split():
                 vars(importlib.import_module(module)).pop(name, None)
-    importlib.import_module("keycluster.node.system.operating_system").IS_LINUX = False
+    importlib.import_module("keycluster.node.common.system.operating_system").IS_LINUX = False
     importlib.import_module("keycluster.client.system").PLATFORM = PLATFORMS[system]
 
 

@@ -22,7 +22,7 @@ from keycluster.cluster.types import AccountId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
 from keycluster.cluster.wire.operations import CreateKeyRequest, Shape
-from keycluster.node.operations.registry import response_type
+from keycluster.node.kms.serving.registry import response_type
 from tests.support.applying_context import ApplyingContext
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.identity_machine import IdentityMachine, trust_policy

@@ -48,6 +48,7 @@ class ServerProcess(subprocess.Popen):
 
 
 def start_node(config, *words, is_hsm=False, **options) -> ServerProcess:
-    """Starts a node, in the spelling that all releases know. It exits with the thread that calls this."""
-    command = ("hsm", "node") if is_hsm else ("node",)
-    return ServerProcess(*command, "--config", config, "--parent", os.getpid(), *words, **options)
+    """Starts a node. It exits with the thread that calls this."""
+    return ServerProcess(
+        "hsm" if is_hsm else "node", "run", "--config", config, "--parent", os.getpid(), *words, **options
+    )

@@ -1,7 +1,7 @@
 """Installs released versions, each in its own venv, for tests that run one beside the current code.
 
-They come from git, so the clone needs its history. They run on the Python that they were released for, and so must the
-scripts that tests give them: pyproject.toml lists those for Ruff. An installation is cached in `.released/`.
+They come from git, so the clone needs its history. They run on the Python that they were released for. An
+installation is cached in `.released/`.
 """
 
 import fcntl
@@ -15,17 +15,7 @@ import pytest
 
 from tests.support.git import require_git
 
-COMMITS = {
-    "0.1.0": "94b13db",
-    "0.2.0": "73672c9",
-    "0.3.0": "ee4b82c",
-    "0.4.0": "7ef812f",
-    "0.5.0": "e35751e",
-    "0.6.0": "503c32f7",
-    "0.7.0": "949d5887",
-}
-DEFAULT_PYTHON = "3.11"
-"""The Python of the releases that have no `.python-version`."""
+COMMITS = {"0.7.0": "949d5887"}
 ROOT = Path(__file__).parents[2]
 
 
@@ -73,15 +63,12 @@ def _install(commit: str, source: Path, python: Path) -> None:
     """Installs the release with the dependencies that it pinned for a server."""
     unpack(commit, source)
     subprocess.run([_base_python(source), "-m", "venv", "--clear", "--without-pip", python.parents[1]], check=True)
-    extras = source / "deploy/extras.lock"
-    pins = extras if extras.exists() else source / "requirements.lock"
-    _pip_install(python, "--require-hashes", "--requirement", pins)
+    _pip_install(python, "--require-hashes", "--requirement", source / "deploy/extras.lock")
     _pip_install(python, "--no-deps", "--editable", source)
 
 
 def _base_python(source: Path) -> str:
-    pin = source / ".python-version"
-    name = f"python{pin.read_text().strip() if pin.exists() else DEFAULT_PYTHON}"
+    name = f"python{(source / '.python-version').read_text().strip()}"
     # The distribution's comes first, because it is an optimised build, unlike those of pyenv.
     path = os.pathsep.join([os.defpath, *os.get_exec_path()])
     return shutil.which(name, path=path) or pytest.skip(f"an earlier release needs {name} on the PATH")

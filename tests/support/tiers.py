@@ -56,8 +56,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected, deselected = [], []
     for item in items:
         (selected if item.path in chosen_files and _is_in_chosen_tiers(item) else deselected).append(item)
-        if reason := _why_inapplicable(item):
-            item.add_marker(pytest.mark.skip(reason=reason))
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
 
@@ -78,13 +76,9 @@ def _is_property_test(item: pytest.Item) -> bool:
     return is_hypothesis_test(function) or has_nested_property
 
 
-def _why_inapplicable(item: pytest.Item) -> str | None:
-    return next((marker.kwargs["reason"] for marker in item.iter_markers("inapplicable_if") if marker.args[0]), None)
-
-
 def _may_skip(item: pytest.Item) -> bool:
     is_left_to_the_night = item.get_closest_marker("needs_host") and Tier.NIGHTLY not in _chosen_tiers(item.config)
-    return bool(is_left_to_the_night or _why_inapplicable(item))
+    return bool(is_left_to_the_night)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -15,7 +15,8 @@ import msgspec
 from keycluster.cluster.crypto.key_pairs import PrivateKey
 from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.wire import operations as wire
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.node.kms.serving.registry import request_type
 from tests.support.applying_context import ApplyingContext
 from tests.support.key_material import RSA_AES, material_of, wrap
 from tests.support.policy_region import allow, policy
@@ -39,7 +40,7 @@ KINDS = {
 
 def in_memory(region: ApplyingContext, caller: Caller | None = None) -> Ask:
     def ask(operation: str, **members: Any) -> Members:
-        request = msgspec.convert(members, getattr(wire, f"{operation}Request"))
+        request = msgspec.convert(members, request_type(OPERATIONS[operation]))
         response = region.ask(operation, caller=caller, **msgspec.structs.asdict(request))
         return msgspec.to_builtins(response, builtin_types=(bytes,))
 
@@ -128,6 +129,12 @@ def _alias(ask: Ask, key: str) -> Members:
     return {"AliasName": asked["AliasName"]}
 
 
+def _old_material(ask: Ask, key: str) -> Members:
+    material_id = ask("DescribeKey", KeyId=key)["KeyMetadata"]["CurrentKeyMaterialId"]
+    ask("RotateKeyOnDemand", KeyId=key)
+    return {"KeyId": key, "KeyMaterialId": material_id}
+
+
 _REQUESTS: dict[str, Callable[[Ask, str], Members]] = {
     "CreateAlias": _new_alias,
     "CreateGrant": _new_grant,
@@ -135,6 +142,8 @@ _REQUESTS: dict[str, Callable[[Ask, str], Members]] = {
     "Decrypt": lambda ask, key: {"KeyId": key, **_blob(ask, key)},
     "DeleteAlias": _alias,
     "DeriveSharedSecret": lambda _, key: {"KeyId": key, "KeyAgreementAlgorithm": "ECDH", "PublicKey": peer_key()},
+    "DisableKeyMaterial": lambda ask, key: _old_material(ask, key) | {"AcceptRecentUse": True},
+    "EnableKeyMaterial": _old_material,
     "Encapsulate": _with(EncapsulationAlgorithm="ML_KEM"),
     "Encrypt": _with(Plaintext=MESSAGE),
     "GenerateDataKey": _with(KeySpec="AES_256"),

@@ -18,7 +18,7 @@ import trio
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.key_specs import Family
 from keycluster.cluster.types import SECOND
-from keycluster.node.system.environment import RealDisk, RealEntropy, real_environment
+from keycluster.node.common.system.environment import RealDisk, RealEntropy, real_environment
 from keycluster.simulations.region.environment.clock import SimClock
 from keycluster.simulations.region.environment.deterministic import run_deterministically
 from keycluster.simulations.region.environment.entropy import RSA_BITS, SimEntropy

@@ -3,9 +3,10 @@
 from collections.abc import Iterator
 
 import pytest
+from botocore.loaders import Loader
 
 from tools.api import TITLES, Api, Member, api_file, read_api
-from tools.describe_api import installed_api
+from tools.describe_api import installed_api, unserved_protocols
 
 
 def facts(api: Api) -> Iterator[str]:
@@ -34,3 +35,10 @@ def test_description_has_all_that_botocore_knows(service: str) -> None:
     missing = [fact for fact in facts(installed_api(service)) if fact not in described]
     if missing:
         pytest.fail(f"tools/{service}_api.txt lacks, so run `make api`:\n  " + "\n  ".join(missing), pytrace=False)
+
+
+def test_each_models_first_protocol_is_served():
+    loader = Loader()
+    assert unserved_protocols(loader) == []
+    loader.load_service_model("sts", "service-2")["metadata"]["protocols"] = ["smithy-rpc-v2-cbor", "query"]
+    assert unserved_protocols(loader) == ["sts now prefers smithy-rpc-v2-cbor, which isn't served"]

@@ -2,8 +2,6 @@
 
 import gzip
 import shutil
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -28,23 +26,3 @@ def test_the_package_has_a_maintainer_and_a_reproducible_changelog(tmp_path, mon
         assert changelog.mtime == 0
     assert first.startswith("keycluster (1.2.3-1) ")
     assert last == f" -- {maintainer}  Fri, 02 Jan 1970 00:00:00 +0000"
-
-
-@pytest.mark.parametrize(("interpreter", "depends"), [("/usr/bin/dpkg", "dpkg, libc6"), ("/opt/a b/python", "libc6")])
-def test_the_package_depends_on_its_python_or_else_checks_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interpreter: str, depends: str
-) -> None:
-    monkeypatch.setattr(package, "INTERPRETER", Path(interpreter))
-    (tmp_path / package.DOCS).mkdir(parents=True)
-    package._describe(tmp_path, version="1.2.3-1", architecture="amd64")
-    assert f"\nDepends: {depends} " in (tmp_path / "DEBIAN/control").read_text()
-    preinst = tmp_path / "DEBIAN/preinst"
-    assert preinst.exists() == (depends == "libc6")
-    assert not preinst.exists() or f"\npython='{interpreter}'\n" in preinst.read_text()
-
-
-def test_a_python_in_a_home_directory_builds_no_package(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(package, "INTERPRETER", Path("/home/ops/python/bin/python3.15"))
-    monkeypatch.setattr(sys, "argv", ["package"])
-    with pytest.raises(SystemExit, match="the services couldn't see /home/ops/"):
-        package.main()

@@ -1,7 +1,7 @@
 """docs/reference/configuration.md is complete, and a configuration file that works keeps working."""
 
-from keycluster.node.config import NODE_TABLES
 from keycluster.node.hsm.config import HSM_TABLES
+from keycluster.node.kms.config import NODE_TABLES
 from tools.settings_page import HSM, NODE, RELEASED, settings, write_settings_page
 
 

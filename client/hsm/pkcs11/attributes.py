@@ -12,6 +12,7 @@ from typing import Final
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
+lazy from cryptography import x509
 
 from keycluster.client.hsm.pkcs11.types import Template
 from keycluster.cluster.wire.hsm_allowed_mechanisms import allowed_mechanisms
@@ -195,8 +196,6 @@ def certificate_attributes(der: bytes) -> Template:
 
     If the certificate can't be parsed, the result has only CKA_VALUE, the certificate's raw bytes.
     """
-    from cryptography import x509  # noqa: PLC0415  # Slow to import, and every application starts a process.
-
     attributes: Template = {CKA.VALUE: der}
     with suppress(ValueError, TypeError, x509.InvalidVersion, UnsupportedAlgorithm):
         certificate = x509.load_der_x509_certificate(der)

@@ -15,7 +15,6 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace as replace_field
 from functools import partial
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -42,6 +41,7 @@ from keycluster.cluster.authorisation.request_context import (
     FACTS_OF_CALLER,
     FACTS_OF_TOKEN,
     NO_VALUES,
+    SOURCE_IDENTITY,
     TIME_KEYS,
     Values,
 )
@@ -76,6 +76,7 @@ from keycluster.cluster.schema.operation import Service
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, DENIED, AccessCondition, AccessDecision, Statement
+from keycluster.cluster.wire.policy_statements import statements_of
 
 TEXT_CHARACTERS_MAX: Final = 500
 QUOTED_TESTS_MAX: Final = 50
@@ -89,13 +90,16 @@ _OF_IMPORTS: Final = frozenset({"kms:GetParametersForImport", "kms:ImportKeyMate
 _OF_FOREIGN_PRINCIPAL: Final = frozenset(
     key.name for key in KEYS.values() if key.source is Source.QUESTION and not key.name.startswith("aws:Resource")
 ) - {*OF_ACCOUNT, "kms:TrailingDaysWithoutKeyUsage"}
-_OF_REQUEST: Final = frozenset({*FACTS_OF_CALLER, *TIME_KEYS}) - {*FACTS_OF_TOKEN}
-_OF_SESSION: Final = frozenset({*FACTS_OF_TOKEN, "aws:PrincipalTag"})
+_OF_REQUEST: Final = frozenset({*FACTS_OF_CALLER, *TIME_KEYS}) - {*FACTS_OF_TOKEN, SOURCE_IDENTITY}
+_OF_SESSION: Final = frozenset({*FACTS_OF_TOKEN, SOURCE_IDENTITY, "aws:PrincipalTag"})
 _OF_RESOURCE: Final = frozenset(
     {"iam:PermissionsBoundary", *(key.name for key in KEYS.values() if ":Resource" in key.name)}
 )
 _FOREIGN: Final = AccessCondition(effect="Allow", text="the principal's own account allows it")
 _TOKEN: Final = AccessCondition(effect="Allow", text="the account's provider accepts the identity token")
+_CERTIFICATE: Final = AccessCondition(
+    effect="Allow", text="the anchor accepts the certificate, and a profile lists the role"
+)
 _SESSION_POLICY: Final = AccessCondition(effect="Allow", text="the session's own policies, if any, allow it")
 _ALIAS: Final = AccessCondition(effect="Allow", text="an identity policy allows it on the alias too")
 _TOO_COMPLEX: Final = AccessDecision(
@@ -164,7 +168,7 @@ class LoadedPrincipal(NamedTuple):
     context: Context
     grants: Mapping[str, GrantBounds]
     guardrail: Guardrail | None = None
-    guardrail_bounds: Mapping[str, AccessDecision] = MappingProxyType({})
+    guardrail_bounds: Mapping[str, AccessDecision] = frozendict()
     """By action. A review has these in place of the guardrail."""
 
 
@@ -199,21 +203,29 @@ class _Deferred:
 class _DeferredRules:
     """A policy's rules by action, with `_Deferred` in place of their tests."""
 
-    def __init__(self, policy: Policy, ask: Callable[[_Deferred, AccessRequest], bool]) -> None:
+    def __init__(self, policy: Policy, ask: Callable[[_Deferred, AccessRequest], bool], work: Work) -> None:
         self._by_action: dict[str, Rules] = {}
-        self._policy, self._ask = policy, ask
-        self._rules: dict[int, Rule] = {}
+        self._policy, self._ask, self._work = policy, ask, work
+        self._rules: dict[int, Rule | None] = {}
 
     def __call__(self, action: str, meter: Meter) -> Rules:
         denies, allows = self._policy.rules(action, meter)
         if action not in self._by_action:
-            self._by_action[action] = tuple(map(self._deferred, denies)), tuple(map(self._deferred, allows))
+            before = meter.used
+            try:
+                self._by_action[action] = self._deferred(denies, meter), self._deferred(allows, meter)
+            finally:
+                self._work.spend(meter.used - before)
         return self._by_action[action]
 
-    def _deferred(self, rule: Rule) -> Rule:
-        if rule.tests and id(rule) not in self._rules:
-            self._rules[id(rule)] = replace(rule, tests=(_Deferred(rule, self._policy, self._ask),))
-        return self._rules.get(id(rule), rule)
+    def _deferred(self, rules: tuple[Rule, ...], meter: Meter) -> tuple[Rule, ...]:
+        for rule in rules:
+            if rule.tests and id(rule) not in self._rules:
+                found = rule.compiled(meter)
+                if found is not None and found.tests:
+                    found = replace(found, tests=(_Deferred(found, self._policy, self._ask),))
+                self._rules[id(rule)] = found
+        return tuple(filter(None, (self._rules.get(id(rule), rule) for rule in rules)))
 
 
 class ResourceAnalysis:
@@ -245,7 +257,7 @@ class ResourceAnalysis:
 
     def view(self, policy: Policy) -> Policy:
         if policy not in self._views:
-            self._views[policy] = policy.with_rules(_DeferredRules(policy, self._holds))
+            self._views[policy] = policy.with_rules(_DeferredRules(policy, self._holds, self.work))
         return self._views[policy]
 
     def _holds(self, deferred: _Deferred, question: AccessRequest) -> bool:
@@ -254,8 +266,7 @@ class ResourceAnalysis:
     def statement(self, text: str, number: int) -> dict[str, Any]:
         """Returns a statement of a policy as JSON."""
         if text not in self._statements:
-            statements = json.loads(text, parse_int=str, parse_float=str)["Statement"]
-            self._statements[text] = statements if isinstance(statements, list) else [statements]
+            self._statements[text] = statements_of(text)
         return self._statements[text][number - 1]
 
     def rules(self, policies: Sequence[Policy], action: str) -> list[Rules] | None:
@@ -291,7 +302,7 @@ class PrincipalAnalysis:
         candidate, principal = loaded.candidate, subject.principal
         self._is_foreign = principal.account != on.account
         self._open_keys = {*_OF_REQUEST, *(_OF_RESOURCE if on.is_any else on.hidden_keys)}
-        if principal.is_web_identity:
+        if principal.is_web_identity or principal.anchor:
             self._open_keys |= _OF_SESSION
         elif self._is_foreign:
             self._open_keys |= _OF_FOREIGN_PRINCIPAL | _OF_SESSION
@@ -433,6 +444,8 @@ class PrincipalAnalysis:
         # The worst case differs only if an open condition or a constrained grant was involved.
         worst = run(surely, None, denies_match=True)[0] if consulted or surely != possibly else best
         further = [_TOKEN if self._subject.principal.is_web_identity else _FOREIGN] if self._is_foreign else []
+        if self._subject.principal.anchor:
+            further.append(_CERTIFICATE)
         if action.endswith("Alias") and not self._subject.principal.is_root:
             further.append(_ALIAS)
         if worst.allowed:

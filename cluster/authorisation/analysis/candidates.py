@@ -16,6 +16,8 @@ from keycluster.cluster.authorisation.principals import Subject, compile_subject
 from keycluster.cluster.authorisation.sharing import EVERYBODY
 from keycluster.cluster.policies import Document, PolicyKind, Principal, as_service, root, session, user, web_identity
 from keycluster.cluster.policies.budget import IN_THREAD
+from keycluster.cluster.policies.principals import certificate_holder
+from keycluster.cluster.policies.trust import named_anchors
 from keycluster.cluster.schema.iam.groups import groups_of_user
 from keycluster.cluster.schema.iam.identities import (
     IdentityKind,
@@ -152,6 +154,8 @@ class Candidates:
         """Returns the entry's principal with its policies, or None if it has been deleted."""
         if ":oidc-provider/" in entry.identity:
             return Candidate(entry.arn, "provider", web_identity(entry.arn))
+        if ":trust-anchor/" in entry.identity:
+            return Candidate(entry.arn, "anchor", certificate_holder(entry.arn))
         if not entry.arn.startswith("arn:") and entry.arn != EVERYBODY:
             return self._service(entry.arn)
         if account_of(entry.arn) == self.account:
@@ -232,6 +236,7 @@ def named_in(text: str, document: Document, unique_ids: Sequence[tuple[str, str]
     if document.kind is PolicyKind.TRUST:  # For a key, a service appears as its role.
         for statement in document.statements:
             named |= {name: name for name in (*statement.named.providers, *statement.named.services)}
+        named |= {arn: arn for arn in named_anchors(document)}
     if any(statement.named.everybody and not statement.is_deny for statement in document.statements):
         named[EVERYBODY] = EVERYBODY
         accounts.update(_ACCOUNT.findall(json.dumps(json.loads(text, parse_int=str, parse_float=str))))

@@ -47,7 +47,7 @@ def load_grant_bounds(
         wanted = CREATE_GRANT if action == "kms:CreateGrant" else use(action).operations
         if grants := sum(form.grants for form in forms if form.operations & wanted):
             surely, possibly = _grant_ids(find, action, context)
-            constraint = None if surely == possibly else _constraint(state, key_id, action, possibly)
+            constraint = None if surely == possibly else _constraint(state, key_id, action, possibly, grants - 1)
             steps = LOOKUP_STEPS + FORM_STEPS * len(forms)
             found[action] = GrantBounds(surely, possibly, constraint, grants > 1, steps)
     return found
@@ -63,10 +63,10 @@ def _grant_ids(find: Callable[[GrantQuery], str], action: str, context: Mapping[
     return surely, surely or find(GrantQuery(wanted.operations, None, exact=True))
 
 
-def _constraint(state: StateReader, key_id: KeyId, action: str, grant_id: str) -> AccessCondition:
+def _constraint(state: StateReader, key_id: KeyId, action: str, grant_id: str, others: int) -> AccessCondition:
     grant = load_grant(state, key_id, bytes.fromhex(grant_id))
     parts = ["the new grant has only this grant's operations"] if action == "kms:CreateGrant" else []
     if grant is not None and (grant.constraints.context or grant.constraints.exact):
         pairs = json.dumps(dict(grant.constraints.context), ensure_ascii=False)
         parts.append(f"the encryption context {'is' if grant.constraints.exact else 'includes'} {pairs}")
-    return AccessCondition(effect="Allow", text=" and ".join(parts), grant_id=grant_id)
+    return AccessCondition(effect="Allow", text=" and ".join(parts), grant_id=grant_id, other_grants=others)

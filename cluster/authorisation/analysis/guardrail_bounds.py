@@ -6,7 +6,6 @@ then limits their decision: `denied` if it denies every request, `conditional` i
 Its text can name other customers. A bound therefore has a statement's number and Sid, and never its conditions.
 """
 
-import json
 import re
 from collections import defaultdict
 from collections.abc import Callable
@@ -32,7 +31,9 @@ from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter, OverBu
 from keycluster.cluster.policies.compiling import Rule
 from keycluster.cluster.policies.conditions import Resources, Test, keys_tested
 from keycluster.cluster.policies.decision import LimitKind
+from keycluster.cluster.policies.document import LazyTests
 from keycluster.cluster.wire.access import CONDITIONAL, DENIED, AccessCondition, AccessDecision, ActionAccess, Statement
+from keycluster.cluster.wire.policy_statements import statements_of
 
 CONDITIONS_MAX: Final = 8
 SID_CHARACTERS_MAX: Final = 128
@@ -40,10 +41,8 @@ RULE_STEPS: Final = 1_000
 OF_ACCOUNT: Final = frozenset({"kms:CallerAccount", "aws:PrincipalAccount"})
 SUMMARISED_ACTIONS: Final = BETWEEN_ACCOUNTS | {"kms:PutKeyPolicy", "kms:ReplicateKey"}
 
-_OF_OWNER: Final = frozenset(
-    {"aws:RequestedRegion", "aws:ResourceAccount", "aws:ResourceOrgID", "aws:ResourceOrgPaths"}
-)
-_OF_CALLERS_ACCOUNT: Final = OF_ACCOUNT | {"aws:PrincipalOrgID", "aws:PrincipalOrgPaths"}
+OF_OWNER: Final = frozenset({"aws:RequestedRegion", "aws:ResourceAccount", "aws:ResourceOrgID", "aws:ResourceOrgPaths"})
+OF_CALLERS_ACCOUNT: Final = OF_ACCOUNT | {"aws:PrincipalOrgID", "aws:PrincipalOrgPaths"}
 _OWNER: Final = "${aws:ResourceAccount}"
 _IN_ACCOUNT: Final = re.compile(r"arn:[^:]*:[^:]*:[^:]*:([0-9]{12}):")
 _MAY_DENY: Final = AccessCondition(effect="Deny", text="the region's guardrail denies the request")
@@ -77,7 +76,6 @@ class _Written(NamedTuple):
 
 @lru_cache(maxsize=2)
 def _statements(text: str) -> list[_Written]:
-    statements = json.loads(text, parse_int=str, parse_float=str)["Statement"]
     return [
         _Written(
             _strings(one.get("Resource", one.get("NotResource", "*"))),
@@ -87,7 +85,7 @@ def _statements(text: str) -> list[_Written]:
                 for name, values in keys.items()
             ),
         )
-        for one in (statements if isinstance(statements, list) else [statements])
+        for one in statements_of(text)
     ]
 
 
@@ -111,7 +109,8 @@ class GuardrailAnalysis:
         self._guardrail, self._is_open, self._may_match = guardrail, is_open, may_match
         self._meter, self._rule_steps = Meter(DECISION_STEPS_MAX), 0
         self._outcomes: dict[int, bool] = {}
-        self._bounds: dict[tuple[tuple[int, ...], frozenset[str]], AccessDecision | None] = {}
+        self._compiled: dict[LazyTests, tuple[Test, ...]] = {}
+        self._bounds: dict[tuple[object, ...], AccessDecision | None] = {}
 
     @property
     def steps(self) -> int:
@@ -121,7 +120,8 @@ class GuardrailAnalysis:
         try:
             rules = self._guardrail.policy.rules(question.action, Meter(DECISION_STEPS_MAX))[0]
             self._rule_steps += RULE_STEPS + 50 * len(rules)
-            at = tuple(rule.verdict.statement for rule in rules), keys_of_action(question.action)
+            is_lazy = question.action.startswith("rolesanywhere:")  # The same statements then have other tests.
+            at = tuple(rule.verdict.statement for rule in rules), keys_of_action(question.action), is_lazy
             if at not in self._bounds:
                 self._bounds[at] = self._bound(rules, question)
         except OverBudget:
@@ -134,7 +134,9 @@ class GuardrailAnalysis:
             self._rule_steps += RULE_STEPS * len(rule.tests)
             number, sid = rule.verdict.statement, rule.verdict.sid[:SID_CHARACTERS_MAX]
             resources, written = _statements(self._guardrail.text)[number - 1]
-            tests = list(zip(rule.tests, [None] * (len(rule.tests) - len(written)) + [*written], strict=True))
+            compiled = self._tests(rule)
+            places = [None] * (len(compiled) - len(written)) + [*written] if compiled else []
+            tests = list(zip(compiled, places, strict=True))
             outcomes = [self._outcome(resources, *each, question) for each in tests]
             if False in outcomes:
                 continue
@@ -154,6 +156,17 @@ class GuardrailAnalysis:
             has_more_conditions=len(conditions) > CONDITIONS_MAX,
             is_limited=stops_strangers,
         )
+
+    def _tests(self, rule: Rule) -> tuple[Test, ...]:
+        """Compiles a lazy statement, and keeps its tests alive for `_outcomes`. An invalid Deny always matches."""
+        if not rule.tests or not isinstance(lazy := rule.tests[0], LazyTests):
+            return rule.tests
+        if lazy not in self._compiled:
+            try:
+                self._compiled[lazy] = lazy.read(self._meter).tests
+            except ValueError:
+                self._compiled[lazy] = ()
+        return self._compiled[lazy]
 
     def _outcome(
         self, resources: tuple[str, ...], test: Test, written: _Condition | None, question: AccessRequest
@@ -223,11 +236,11 @@ def summary(
 
     A review runs in the client, which gets these in place of the guardrail.
     """
-    known = _OF_OWNER if of_outsiders else _OF_OWNER | _OF_CALLERS_ACCOUNT
+    known = OF_OWNER if of_outsiders else OF_OWNER | OF_CALLERS_ACCOUNT
     analysis = GuardrailAnalysis(
         guardrail,
         lambda key, _action: key.name not in known and key.source is not Source.FIXED,
-        partial(_may_match_in, account),
+        partial(may_match_in, account),
     )
     principal, grouped = root(UNKNOWN_ACCOUNT if of_outsiders else account, partition), defaultdict(list)
     for action in sorted(SUMMARISED_ACTIONS):
@@ -237,5 +250,5 @@ def summary(
     return tuple(ActionAccess(actions=tuple(actions), decision=bound) for bound, actions in grouped.items())
 
 
-def _may_match_in(account: str, patterns: tuple[str, ...]) -> bool:
+def may_match_in(account: str, patterns: tuple[str, ...]) -> bool:
     return not all(found and found[1] != account for found in map(_IN_ACCOUNT.match, patterns))

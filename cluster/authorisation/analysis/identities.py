@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, override
 
 from keycluster.cluster.authorisation.analysis.bounds import (
     ACTION_STEPS,
@@ -45,7 +45,9 @@ _CHANGES: Final = {
 }
 RESOURCE_TYPES: Final = {f"iam:{name}": kind for kind, names in _CHANGES.items() for name in names}
 """The IAM actions that can give somebody more access, each with the type of its resource."""
-IDENTITY_ACTIONS: Final = (*RESOURCE_TYPES, ASSUME_ROLE)
+UPDATE_ANCHOR: Final = "rolesanywhere:UpdateTrustAnchor"
+"""With a CA of their own in a trust anchor, anybody can assume the roles that trust it."""
+IDENTITY_ACTIONS: Final = (*RESOURCE_TYPES, UPDATE_ANCHOR, ASSUME_ROLE)
 
 
 class AnyIdentityAnalysis(ResourceAnalysis):
@@ -56,7 +58,9 @@ class AnyIdentityAnalysis(ResourceAnalysis):
     def __init__(self, partition: str, account: str, work: Work) -> None:
         super().__init__("*", account, None, "", work)
         self._of_iam = f"arn:{partition}:iam::"
+        self._of_anchors = f"arn:{partition}:rolesanywhere:"
 
+    @override
     def may_match(self, patterns: Sequence[str], action: str, principal: Principal) -> bool:
         return any(self._may_match(pattern, action, principal) for pattern in patterns)
 
@@ -64,6 +68,8 @@ class AnyIdentityAnalysis(ResourceAnalysis):
         own, start = f"{self._of_iam}{self.account}:", _WILDCARD_OR_VARIABLE.split(pattern, maxsplit=1)[0]
         if action == ASSUME_ROLE:
             return _overlap(start, self._of_iam) and not start.startswith(own)
+        if action == UPDATE_ANCHOR:
+            return _overlap(start, self._of_anchors)
         is_itself = pattern == start == principal.arn or pattern.endswith("/${aws:username}")
         if action == "iam:CreateAccessKey" and is_itself:  # Another key of its own gives nothing new.
             return False
@@ -94,8 +100,8 @@ class RoleAnalysis(ResourceAnalysis):
             subject = replace(subject, principal=as_service(subject.principal, self._service))
         principal, context = subject.principal, loaded.context
         action = _FEDERATED if principal.is_web_identity else ASSUME_ROLE
-        if principal.is_web_identity and account_of(principal.arn) != self.account:
-            return None  # A token counts only in the account whose provider accepted it.
+        if (principal.is_web_identity or principal.anchor) and account_of(principal.arn) != self.account:
+            return None  # A token or certificate counts only in the account whose provider or anchor accepted it.
         if principal.account == self.account and not self._may_allow(loaded, subject, action):
             return None
         self.work.spend(ANALYSIS_STEPS)

@@ -1,6 +1,6 @@
 """The row, commands and operations for the region's guardrail, and for resetting a key's policy."""
 
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from keycluster.cluster import features
 from keycluster.cluster.invariant import require
@@ -10,6 +10,7 @@ from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import ClusterTime, KeyId
+from keycluster.cluster.versions import Since
 
 
 class GuardrailRecord(Record, frozen=True):
@@ -32,6 +33,8 @@ class SetGuardrail(Body, frozen=True, tag=135):
     since: ClassVar[int] = features.ACCOUNTS.since
 
     policy: str | None
+    losses: Annotated[str, Since(features.GUARDRAIL_CHANGES.since)] = ""
+    """For the officers: the access that it would end, in lines. The proposer finds it, because that takes seconds."""
 
 
 class ResetKeyPolicy(Body, frozen=True, tag=136):
@@ -46,6 +49,18 @@ DECLARATIONS: Final = (
     read(
         operator_operation(
             "GetGuardrail", "Returns the region's guardrail.", custody=False, scopes=(Scope.READ,), shown=()
+        ),
+        recorded=(),
+        resources=(),
+    ),
+    read(
+        operator_operation(
+            "PreviewGuardrail",
+            "Lists the access that a new guardrail would end, in all accounts (paginated).",
+            custody=False,
+            scopes=(),
+            shown=(),
+            is_daily=False,
         ),
         recorded=(),
         resources=(),

@@ -146,6 +146,17 @@ DECLARATIONS: Final = (
         recorded=("account",),
         resources=(),
     ),
+    read(
+        operator_operation(
+            "SignAccountStatement",
+            "Signs an account's state, its newest audit digest and the evidence of its erasure, for an export.",
+            custody=False,
+            scopes=(),
+            shown=(),
+        ),
+        recorded=("account", "files_sha256"),
+        resources=(),
+    ),
     write(
         SuspendAccount,
         operator_operation(

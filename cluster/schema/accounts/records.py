@@ -5,7 +5,6 @@ cached decisions outlive those changes.
 """
 
 from enum import StrEnum
-from typing import Final
 
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
 from keycluster.cluster.schema.iam.identities import load_identity
@@ -13,13 +12,11 @@ from keycluster.cluster.schema.iam.sessions import sources_of
 from keycluster.cluster.schema.keys.records import DueKind, KeyRecord, load_key, parse_due_row
 from keycluster.cluster.schema.keys.waiting_periods import wait_left_ns
 from keycluster.cluster.schema.multi_region.records import is_primary, is_restoring
-from keycluster.cluster.schema.records import Record, StateReader, Table, account_row, load
+from keycluster.cluster.schema.records import SCAN_ROWS, Record, StateReader, Table, account_row, load
 from keycluster.cluster.schema.region.clock import ClockRecord
 from keycluster.cluster.schema.region.custody import Moment
 from keycluster.cluster.schema.region.quotas import AccountRecord
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, RunningTime
-
-MULTI_REGION_PREFIX: Final = "mrk-"
 
 
 class AccountState(StrEnum):
@@ -73,6 +70,17 @@ def sweep_row(account: AccountId, index: LogIndex) -> bytes:
 
 def root_key_row(account: AccountId, access_key_id: str) -> bytes:
     return account_row(account) + access_key_id.encode()
+
+
+def root_keys_of(state: StateReader, account: AccountId) -> list[AccessKeyRecord]:
+    """Returns the access keys of the account's root, also inactive ones. Operators' keys aren't among them."""
+    prefix, after, found = account_row(account), None, list[AccessKeyRecord]()
+    while True:
+        rows = state.scan(Table.ROOT_KEYS, prefix=prefix, after=after, limit=SCAN_ROWS)
+        found += filter(None, (load_access_key(state, row[len(prefix) :].decode()) for row, _ in rows))
+        if len(rows) < SCAN_ROWS:
+            return found
+        after = rows[-1][0]
 
 
 def account_named(state: StateReader, name: str) -> AccountId | None:

@@ -1,6 +1,6 @@
 """The rows, commands and operation for audit digests."""
 
-from typing import ClassVar, Final
+from typing import ClassVar, Final, override
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
@@ -47,6 +47,7 @@ class DigestKeyRecord(Record, frozen=True):
     private_key_sealed: bytes  # PKCS #8, DER. Purpose DIGEST_KEY, owner = SHA-256 of `public_key`.
     created: ClusterTime
 
+    @override
     def __repr__(self) -> str:
         return f"DigestKeyRecord(created={self.created})"
 
@@ -94,6 +95,7 @@ class CreateDigestKey(Body, frozen=True, tag=81):
     public_key: bytes
     private_key_sealed: bytes
 
+    @override
     def __repr__(self) -> str:
         return f"CreateDigestKey(public key of {len(self.public_key)} bytes)"
 

@@ -32,6 +32,8 @@ class ChangeRecord(Record, frozen=True):
     era: Annotated[int, Since(4)] = 0
     trails: Annotated[tuple[str, ...], Since(5)] = ()
     """A copy of `Receipt.trails`."""
+    approved_by: Annotated[tuple[str, ...], Since(8)] = ()
+    """A copy of `Receipt.approved_by`."""
 
 
 def load_change(state: StateReader, event_id: bytes) -> ChangeRecord | None:

@@ -1,5 +1,5 @@
 """AWS managed policies (`arn:aws:iam::aws:policy/…`), reduced to the services that exist here: KMS, IAM, STS,
-CloudTrail and the tagging API.
+CloudTrail, the tagging API and IAM Roles Anywhere.
 
 `apply` evaluates these documents, so they are part of the replicated format. Changing one needs a new region version.
 """
@@ -69,6 +69,22 @@ REVISED: Final = {
     ),
 }
 """The documents that replace or extend `BUILT_IN` from `features.REVISED_AWS_POLICIES` on."""
+
+
+def _extended(path: str, actions: str) -> str:
+    [statement] = json.loads(REVISED[path])["Statement"]
+    return _allowing(" ".join((*statement["Action"], actions)))
+
+
+WITH_CERTIFICATES: Final = {
+    path: _extended(path, actions)
+    for path, actions in (
+        ("ReadOnlyAccess", "rolesanywhere:Get* rolesanywhere:List*"),
+        ("SecurityAudit", "rolesanywhere:Get* rolesanywhere:List*"),
+        ("job-function/ViewOnlyAccess", "rolesanywhere:List*"),
+    )
+}
+"""The documents that replace those of `REVISED` from `features.CERTIFICATE_LOGINS` on."""
 ALLOWS_NOTHING: Final = _document(("Allow", "NotAction", "*"))
 
 
@@ -83,6 +99,8 @@ def aws_policy_document(arn: str, version: Callable[[], int] = lambda: KNOWN.new
     `version` is called only if it matters, because a cache must then depend on the region's row.
     """
     path = arn.partition(":policy/")[2]
+    if path in WITH_CERTIFICATES and version() >= features.CERTIFICATE_LOGINS.since:
+        return WITH_CERTIFICATES[path]
     if path in REVISED and version() >= features.REVISED_AWS_POLICIES.since:
         return REVISED[path]
     return BUILT_IN.get(path, ALLOWS_NOTHING)

@@ -1,9 +1,9 @@
 """The row of an access key, whether it belongs to a root, an operator, a user or a session."""
 
-from typing import Annotated
+from typing import Annotated, override
 
 from keycluster.cluster.schema.command_parts import Part
-from keycluster.cluster.schema.operation import Scope
+from keycluster.cluster.schema.operation import DAILY_SCOPES
 from keycluster.cluster.schema.records import Record, StateReader, Table, load
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
 from keycluster.cluster.versions import Since
@@ -27,6 +27,21 @@ class WebIdentity(Record, frozen=True):
         return dict(self.claims).get(claim, ())
 
 
+class LoginCertificate(Record, frozen=True):
+    """A certificate that was presented to a trust anchor (`schema/roles_anywhere/`)."""
+
+    anchor_arn: str
+    fingerprint: str  # SHA-256, in hex.
+    serial: str  # In hex.
+    name: str  # Its URI, or else its subject, or else its DNS name.
+    source_identity: str
+
+    @property
+    def identity(self) -> str:
+        """`Caller.identity`, and the same in audit records."""
+        return "\n".join((self.anchor_arn, self.fingerprint, self.serial, self.name))
+
+
 class SessionOrigin(Record, frozen=True):
     """The credentials that a role session came from (`sessions.py`). One from before version 3 names only its role."""
 
@@ -36,6 +51,16 @@ class SessionOrigin(Record, frozen=True):
     started_by: str = ""  # For display: a user's ARN, another account's number, or a token's issuer and subject.
     access_key_id: str = ""  # For display: the long-term access key that started the chain, if it is the account's.
     lacks_sessions: Annotated[bool, Since(7)] = False  # Whether the chain had sessions that `sources` has dropped.
+    certificate: Annotated[LoginCertificate | None, Since(8)] = None  # It started the chain, in this account.
+
+
+class OperatorLogin(Record, frozen=True):
+    """The login to which an operator's session belongs (`region/operators.py`)."""
+
+    binding: str
+    binding_created: ClusterTime
+    name: str  # The person's, for display.
+    id: str  # The same for all renewals.
 
 
 class AccessKeyRecord(Record, frozen=True):
@@ -59,12 +84,20 @@ class AccessKeyRecord(Record, frozen=True):
     origin: Annotated[SessionOrigin | None, Since(3)] = None  # Set only for a session.
     has_terms: Annotated[bool, Since(5)] = False  # If set, the session must have a row of policies and tags.
     accounts_left: Annotated[int, Since(7)] = 0  # With the scope `accounts`: how many more it may create.
+    login: Annotated[OperatorLogin | None, Since(8)] = None  # Set only for an operator's session.
+    name: Annotated[str, Since(8)] = ""
+    creator: Annotated[str, Since(8)] = ""  # For display. Not set for a user's access key or a session.
+    person: Annotated[str, Since(8)] = ""  # Whose login led to this permanent key, or to the one that began a chain.
+    valid_until: Annotated[ClusterTime, Since(8)] = ClusterTime(0)  # Only for a permanent key with a limited scope.
+    lock_outs: Annotated[int, Since(8)] = 0  # `RegionRecord.lock_outs` at its creation. A later lock-out ends it.
+    is_locked_out: Annotated[bool, Since(8)] = False  # Whether it was deactivated because a lock-out had ended it.
 
     @property
     def has_reserve(self) -> bool:
         """Whether it may use the capacity that is reserved for operators, so that no flood delays its revocations."""
-        return self.operator or self.scope == Scope.DAILY
+        return self.operator or self.scope in DAILY_SCOPES
 
+    @override
     def __repr__(self) -> str:
         return f"AccessKeyRecord({self.access_key_id}, account={self.account}, active={self.active})"
 
@@ -83,5 +116,6 @@ class NewCredential(Part, frozen=True):
     access_key_id: str
     secret_sealed: bytes  # Sealed like `AccessKeyRecord.secret_sealed`.
 
+    @override
     def __repr__(self) -> str:
         return f"NewCredential({self.access_key_id})"

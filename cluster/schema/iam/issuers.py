@@ -262,7 +262,7 @@ DECLARATIONS: Final = (
             "Removes an issuer of identity tokens, and revokes its tokens' sessions.",
             custody=False,
             scopes=(),
-            shown=(),
+            shown=("RemovedBindings",),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,

@@ -1,8 +1,9 @@
 """The commands and operations for sessions, and their rows from version 3 on (decisions/users-and-sessions.md).
 
-A session names its *sources*: its role, the access key or issuer that started its chain, and the roles and sessions in
-between. Revoking a source writes one row with the log index of the revocation. Every older session with that source is
-invalid from then on, however many there are. Their rows are deleted later, in batches, and the revocation's row last.
+A session names its *sources*: its role, the access key or the issuer and person that started its chain, and the roles
+and sessions in between. Revoking a source writes one row with the log index of the revocation. Every older session with
+that source is invalid from then on, however many there are. Their rows are deleted later, in batches, and the
+revocation's row last.
 """
 
 from hashlib import sha256
@@ -23,6 +24,7 @@ from keycluster.cluster.schema.declaration import (
     write,
 )
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, NewCredential, WebIdentity
+from keycluster.cluster.schema.iam.people import is_person_revoked, person_behind
 from keycluster.cluster.schema.operation import iam_operation, native_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
 from keycluster.cluster.schema.region.clock import load_correction
@@ -138,7 +140,7 @@ def is_role_session(access_key: AccessKeyRecord) -> bool:
 
 def is_session_token(access_key: AccessKeyRecord) -> bool:
     """Whether the access key came from GetSessionToken."""
-    return bool(access_key.expires) and not is_role_session(access_key)
+    return bool(access_key.expires) and access_key.login is None and not is_role_session(access_key)
 
 
 def count_sessions(state: StateReader, account: AccountId, holder: str) -> int:
@@ -168,7 +170,9 @@ def is_revoked(state: StateReader, access_key: AccessKeyRecord) -> bool:
         revocation = load(state, Table.REVOCATIONS, source_row(source), RevocationRecord)
         if revocation is not None and revocation.index > started:
             return True
-    return False
+    # A session from before version 8 lacks the person among its sources.
+    token = access_key.web_identity
+    return token is not None and not person_behind(access_key) and is_person_revoked(state, token)
 
 
 class AssumeRole(Body, frozen=True, tag=122):

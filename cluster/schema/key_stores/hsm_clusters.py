@@ -1,6 +1,6 @@
 """The commands and operations for the HSM clusters behind custom key stores."""
 
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final, override
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
@@ -39,6 +39,7 @@ class RegisterHsmCluster(Body, frozen=True, tag=90):
     previous_anchor: Annotated[bytes, Since(features.TRUST_ANCHOR_CHANGES.since)] = b""
     """The registered trust anchor, if the handler has verified that `trust_anchor` may replace it."""
 
+    @override
     def __repr__(self) -> str:
         return f"RegisterHsmCluster({self.cluster_id})"
 

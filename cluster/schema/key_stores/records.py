@@ -11,7 +11,7 @@ none uses the store any more (rules L5 and L10).
 import re
 from collections.abc import Iterator
 from enum import StrEnum
-from typing import Annotated, Final
+from typing import Annotated, Final, override
 from uuid import UUID
 
 from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
@@ -36,7 +36,7 @@ class ConnectionState(StrEnum):
     """AWS's connection states. DISCONNECTING never occurs, because a store is disconnected when Disconnect returns."""
 
     DISCONNECTED = "DISCONNECTED"
-    CONNECTING = "CONNECTING"  # The leader is logging in (`node/key_stores/connector.py`).
+    CONNECTING = "CONNECTING"  # The leader is logging in (`node/kms/serving/key_stores/connector.py`).
     CONNECTED = "CONNECTED"
     FAILED = "FAILED"
 
@@ -87,6 +87,7 @@ class HsmClusterRecord(Record, frozen=True):
     def azs(self) -> frozenset[str]:
         return frozenset(member.az for member in self.members)
 
+    @override
     def __repr__(self) -> str:
         return f"HsmClusterRecord({self.cluster_id}, account={self.account}, members={len(self.members)})"
 
@@ -110,6 +111,7 @@ class KeyStoreRecord(Record, frozen=True):
     error: ConnectionErrorCode | None = None  # Set if and only if the state is FAILED.
     # While CONNECTED: the reason why the leader can't use any HSM.
     outage: Annotated[ConnectionErrorCode | None, Since(3)] = None
+    lock_outs: Annotated[int, Since(8)] = 0  # `RegionRecord.lock_outs` when its owner last gave a password.
 
     @property
     def shown_state(self) -> ConnectionState:
@@ -120,6 +122,7 @@ class KeyStoreRecord(Record, frozen=True):
     def shown_error(self) -> ConnectionErrorCode | None:
         return self.outage if self.state is ConnectionState.CONNECTED else self.error
 
+    @override
     def __repr__(self) -> str:
         return f"KeyStoreRecord({self.store_id}, {self.state}, attempt={self.attempt})"
 

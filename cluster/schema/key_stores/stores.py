@@ -1,6 +1,6 @@
 """The commands and operations for custom key stores."""
 
-from typing import ClassVar, Final
+from typing import ClassVar, Final, override
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body
@@ -16,7 +16,8 @@ from keycluster.cluster.schema.declaration import (
     write,
 )
 from keycluster.cluster.schema.key_stores.records import ConnectionErrorCode
-from keycluster.cluster.schema.operation import kms_operation
+from keycluster.cluster.schema.operation import kms_operation, operator_operation
+from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import KMSInternalException
 
 STORE_ADVICE: Final = "the custom key store is disconnected: its owner must repeat this before connecting it"
@@ -31,6 +32,7 @@ class CreateCustomKeyStore(Body, frozen=True, tag=92):
     trust_anchor: bytes  # DER.
     password_sealed: bytes
 
+    @override
     def __repr__(self) -> str:
         return f"CreateCustomKeyStore({self.custom_key_store_id})"
 
@@ -45,6 +47,7 @@ class UpdateCustomKeyStore(Body, frozen=True, tag=93):
     cluster_id: str | None
     password_sealed: bytes | None
 
+    @override
     def __repr__(self) -> str:
         return f"UpdateCustomKeyStore({self.custom_key_store_id})"
 
@@ -76,6 +79,7 @@ class ChooseKeyStorePassword(Body, frozen=True, tag=97):
     attempt: int
     password_sealed: bytes
 
+    @override
     def __repr__(self) -> str:
         return f"ChooseKeyStorePassword({self.custom_key_store_id}, attempt={self.attempt})"
 
@@ -91,6 +95,15 @@ class EndConnecting(Body, frozen=True, tag=98):
     custom_key_store_id: str
     attempt: int
     error: ConnectionErrorCode | None
+
+
+class AbandonKeyStore(Body, frozen=True, tag=189):
+    """An operator ends the attempts to delete an erased account's key material in a custom key store."""
+
+    since: ClassVar[int] = features.ERASURE_EVIDENCE.since
+
+    account: AccountId
+    custom_key_store_id: str
 
 
 class ForgetHsmKeys(Body, frozen=True, tag=99):
@@ -210,6 +223,25 @@ DECLARATIONS: Final = (
         resources=(),
         details=no_details,
         restore=AfterRestore(Effect.REVOKES, has_steps=False),
+    ),
+    # Like ConfirmWipe, it needs the scope `all` and no approval.
+    write(
+        AbandonKeyStore,
+        operator_operation(
+            "AbandonKeyStore",
+            "Gives up an erased account's custom key store, whose HSMs haven't confirmed the deletion of its keys.",
+            custody=False,
+            scopes=(),
+            shown=(),
+            is_daily=False,
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={"account": lambda body: body.account, "custom_key_store_id": lambda body: body.custom_key_store_id},
+        resources=(),
+        details=no_details,
+        restore=AfterRestore(Effect.NEITHER, has_steps=False, advice="the key store is back: give it up again"),
     ),
     unaudited_internal(ChooseKeyStorePassword, grows=False, cost=size_only),
     unaudited_internal(EndConnecting, grows=False, cost=size_only),

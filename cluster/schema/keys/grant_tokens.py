@@ -31,7 +31,7 @@ class NamedGrant(NamedTuple):
 
 def make_grant_token(grant: NamedGrant, random: bytes) -> str:
     content = VERSION + grant.account.encode() + grant.key_id.encode() + grant.grant_id + random
-    return urlsafe_b64encode(content + sha256(content).digest()[:CHECK_BYTES]).rstrip(b"=").decode()
+    return urlsafe_b64encode(content + sha256(content).digest()[:CHECK_BYTES], padded=False).decode()
 
 
 def parse_grant_token(token: str) -> NamedGrant:

@@ -1,7 +1,7 @@
 """The commands and operations for imported key material."""
 
 from enum import IntEnum
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final, override
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY, Body, NewBackingKey, Part
@@ -44,6 +44,7 @@ class GetParametersForImport(Body, frozen=True, tag=190):
     import_token: bytes = b""
     public_key: bytes = b""
 
+    @override
     def __repr__(self) -> str:
         return f"GetParametersForImport({self.key})"
 
@@ -55,6 +56,7 @@ class Material(Part, frozen=True):
     token: bytes
     public_key: bytes  # Empty unless the key is a key pair.
 
+    @override
     def __repr__(self) -> str:
         return f"Material(token of {len(self.token)} bytes)"
 

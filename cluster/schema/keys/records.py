@@ -5,10 +5,11 @@ exist only where a list or a schedule needs an order (`Table`). No request scans
 """
 
 from enum import IntEnum, StrEnum
-from typing import Annotated, Final
+from typing import Annotated, Final, override
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.multi_region.roster import Roster
 from keycluster.cluster.schema.records import Record, StateReader, Table, load
@@ -90,8 +91,21 @@ class BackingKey(Record, frozen=True):
         """Whether imported material, from `KeyRecord.materials`, is present and hasn't expired."""
         return bool(self.token) and (self.valid_to is None or now < self.valid_to)
 
+    @override
     def __repr__(self) -> str:
         return f"BackingKey(id={self.id.hex()}, created={self.created}, rotation={self.rotation.name})"
+
+
+class DisabledMaterial(Record, frozen=True):
+    """Material that neither decrypts nor encrypts in this region.
+
+    It is named as callers name it, because the key's row has no backing key for an HSM's later material, nor for
+    material that a restore has lost and that may come back.
+    """
+
+    id: bytes  # The 32 bytes of its `KeyMaterialId`.
+    since: ClusterTime
+    by_operator: bool = False  # An operator may enable only what an operator has disabled.
 
 
 class ImportSecret(Record, frozen=True):
@@ -101,6 +115,7 @@ class ImportSecret(Record, frozen=True):
     token: bytes  # Sealed as a key token.
     valid_to: ClusterTime
 
+    @override
     def __repr__(self) -> str:
         return f"ImportSecret(id={self.id.hex()}, valid_to={self.valid_to})"
 
@@ -340,6 +355,7 @@ class KeyRecord(Record, frozen=True):
     imported: Annotated[Imported | None, Since(2)] = None  # Set if and only if the origin is EXTERNAL.
     current_id: Annotated[bytes, Since(3)] = b""  # The backing key that encrypts. Empty if that is the last one.
     multi_region: Annotated[MultiRegion | None, Since(3)] = None  # Set if and only if the id begins with `mrk-`.
+    disabled_materials: Annotated[tuple[DisabledMaterial, ...], Since(features.DISABLED_MATERIAL.since)] = ()
 
     @property
     def materials(self) -> tuple[BackingKey, ...]:

@@ -1,6 +1,6 @@
 """The command and the operations that bring a lost key from a backup into the running region."""
 
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey, Part
@@ -9,12 +9,14 @@ from keycluster.cluster.schema.keys.last_use import KeyUseRecord
 from keycluster.cluster.schema.keys.records import RotationType
 from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId
+from keycluster.cluster.versions import Since
 
 
 class ReturnedMaterial(Part, frozen=True):
     backing: NewBackingKey  # With its old id, and sealed under the active domain key.
     created: ClusterTime
     rotation: RotationType
+    is_disabled: Annotated[bool, Since(features.DISABLED_MATERIAL.since)] = False
 
 
 class TakeBackKey(Body, frozen=True, tag=175):

@@ -12,7 +12,7 @@ A link's row is keyed by the other region's name, because that is all that an AR
 
 import re
 from enum import StrEnum
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final, override
 
 from keycluster.cluster import features
 from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
@@ -97,6 +97,7 @@ class LinkRecord(Record, frozen=True):
     It is true from when a restore pauses the link, or an operator confirms it, until the link is active.
     """
     replaced_incarnations: Annotated[tuple[int, ...], Since(5)] = ()  # The peer's latest former ones, oldest first.
+    lock_outs: Annotated[int, Since(8)] = 0  # `RegionRecord.lock_outs` when its keys were generated.
 
     @property
     def is_open(self) -> bool:
@@ -140,6 +141,7 @@ class LinkRecord(Record, frozen=True):
         """Whether the operators of both regions allow the link to replicate the account's keys."""
         return self.allows(account) and self.peer is not None and account in self.peer.accounts
 
+    @override
     def __repr__(self) -> str:
         return f"LinkRecord({self.region}, state={self.state})"
 
@@ -196,6 +198,7 @@ class OfferRegionLink(Body, frozen=True, tag=220):
     keys: LinkKeys
     private_keys_sealed: bytes
 
+    @override
     def __repr__(self) -> str:
         return f"OfferRegionLink({self.peer_region})"
 
@@ -223,6 +226,7 @@ class UpdateRegionLink(Body, frozen=True, tag=222):
     addresses: tuple[str, ...] | None  # None leaves them unchanged.
 
     @property
+    @override
     def only_revokes(self) -> bool:
         return not self.add_accounts and self.addresses is None
 

@@ -20,13 +20,14 @@ from keycluster.cluster.schema.records import EMPTY_ROW, ONLY_ROW, Record, State
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
 from keycluster.cluster.wire.errors import KMSInvalidStateException
+from keycluster.cluster.wire.key_ids import MULTI_REGION_PREFIX
 
 LINEAGE_BYTES: Final = 16
 MEMBERS_MAX: Final = 65
 """The most regions that share a key: one region and all of its links."""
 MATERIALS_MAX: Final = 8_192
 """The most materials that a key accepts from other regions: 2,000 years of the shortest rotation period."""
-ROW_PREFIX: Final = b"mrk-"
+ROW_PREFIX: Final = MULTI_REGION_PREFIX.encode()
 """The prefix of multi-Region keys' ids, which selects their rows in the table of keys."""
 PRIMARY: Final = "PRIMARY"
 REPLICA: Final = "REPLICA"

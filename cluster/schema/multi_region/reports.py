@@ -1,6 +1,6 @@
 """The reports in which regions tell each other a multi-Region key's state, and the Raft command that applies them."""
 
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, ClassVar, Final, override
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
@@ -40,6 +40,7 @@ class SharedMaterial(Part, frozen=True):
     created: ClusterTime
     rotation: RotationType
 
+    @override
     def __repr__(self) -> str:
         return f"SharedMaterial(id={self.id.hex()})"
 

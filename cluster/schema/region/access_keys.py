@@ -1,6 +1,7 @@
 """The commands and operations for the access keys of operators and of accounts' roots."""
 
-from typing import Annotated, Any, ClassVar, Final
+from collections.abc import Iterator
+from typing import Annotated, Any, ClassVar, Final, override
 
 from msgspec import Struct
 
@@ -17,13 +18,17 @@ from keycluster.cluster.schema.declaration import (
     write,
 )
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX
 from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.versions import Since
 
+WITHDRAWN_USER_KEYS_MAX: Final = 64
+"""An entry is needed only until the access key's grants are revoked."""
 DEACTIVATED_NAMED_MAX: Final = 1_000
 """Bounds the audit record of a recovery, because a thief can create any number of access keys."""
+_SESSIONS: Final = SESSION_KEY_PREFIX.encode()
 _SCOPE_VERSIONS: Final[dict[str, int]] = {
     Scope.DAILY: features.CUSTODY.since,
     Scope.ACCOUNTS: features.ACCOUNTS.since,
@@ -37,7 +42,10 @@ class NewAccessKey(Part, frozen=True):
     principal: str
     secret_sealed: bytes
     operator: bool
+    name: Annotated[str, Since(features.OPERATOR_LOGINS.since)] = ""
+    valid_s: Annotated[int, Since(features.OPERATOR_LOGINS.since)] = 0  # 0: it never expires.
 
+    @override
     def __repr__(self) -> str:
         return f"NewAccessKey({self.access_key_id}, account={self.account})"
 
@@ -57,14 +65,16 @@ class RecoverAccessKey(Body, frozen=True, tag=171):
 
     access_key: NewAccessKey
     deactivates_others: Annotated[bool, Since(features.EXCLUSIVE_RECOVERY.since)] = False
-    """Whether it also deactivates every access key that could deactivate another: the scopes `all` and `daily`."""
+    """Whether it also deactivates every access key that could deactivate another: the scopes `all` and `daily`.
+    It then removes all bindings too."""
 
 
-class DeactivatedAccessKeys(Struct, frozen=True, rename="pascal"):
+class DeactivatedAccessKeys(Struct, frozen=True, rename="pascal", omit_defaults=True):
     """The response to a RecoverAccessKey that deactivates others. Its audit record shows it, for a restore's replay."""
 
     deactivated_count: int
     deactivated_access_key_ids: tuple[str, ...]  # The oldest `DEACTIVATED_NAMED_MAX`.
+    removed_bindings: tuple[str, ...] = ()
 
 
 class CreateScopedAccessKey(Body, frozen=True, tag=164):
@@ -81,14 +91,17 @@ class CreateScopedAccessKey(Body, frozen=True, tag=164):
         return _SCOPE_VERSIONS.get(self.scope, features.OPERATOR_SCOPES.since)
 
 
-def load_operator_keys(state: StateReader) -> list[AccessKeyRecord]:
-    """Returns the operators' access keys of all scopes, oldest first. It reads every access key, so use it rarely."""
-    found: list[AccessKeyRecord] = []
+def permanent_keys(state: StateReader) -> Iterator[AccessKeyRecord]:
+    """Yields the access keys of all roots, users and operators. It skips the sessions, which are most of the table."""
     after = None
     while rows := state.scan(Table.ACCESS_KEYS, after=after, limit=SCAN_ROWS):
-        found += [key for _, row in rows if (key := decode_record(row, AccessKeyRecord)).operator or key.scope]
-        after = rows[-1][0]
-    return sorted(found, key=lambda key: key.created)
+        yield from (decode_record(stored, AccessKeyRecord) for row, stored in rows if not row.startswith(_SESSIONS))
+        after = _SESSIONS + b"\xff" if rows[-1][0].startswith(_SESSIONS) else rows[-1][0]
+
+
+def load_operator_keys(state: StateReader) -> list[AccessKeyRecord]:
+    """Returns the operators' permanent keys of all scopes, oldest first. It reads all permanent keys: use it rarely."""
+    return sorted((key for key in permanent_keys(state) if key.operator or key.scope), key=lambda key: key.created)
 
 
 def access_key_details(new: NewAccessKey) -> dict[str, Any]:
@@ -108,7 +121,11 @@ DECLARATIONS: Final = (
         sent_by=SentBy.OPERATOR,
         grows=False,
         cost=size_only,
-        recorded={"account": lambda body: body.access_key.account, "operator": lambda body: body.access_key.operator},
+        recorded={
+            "account": lambda body: body.access_key.account,
+            "operator": lambda body: body.access_key.operator,
+            "name": lambda body: body.access_key.name or None,
+        },
         resources=(),
         details=lambda body: access_key_details(body.access_key),
         restore=AfterRestore(Effect.GRANTS, has_steps=False),
@@ -129,6 +146,8 @@ DECLARATIONS: Final = (
             "account": lambda body: body.access_key.account,
             "scope": lambda body: body.scope,
             "accounts_max": lambda body: body.accounts_max or None,
+            "name": lambda body: body.access_key.name or None,
+            "valid_seconds": lambda body: body.access_key.valid_s or None,
         },
         resources=(),
         details=lambda body: access_key_details(body.access_key) | {"Scope": body.scope},
@@ -141,7 +160,7 @@ DECLARATIONS: Final = (
             "Permanently deactivates an access key, or deletes a user's or session's. On return, no node accepts it.",
             custody=False,
             scopes=(),
-            shown=(),
+            shown=("UserArn",),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,

@@ -66,7 +66,7 @@ class ArchiveRecord(Record, frozen=True):
     chain: ArchiveChain | None = None
     time: ClusterTime = ClusterTime(0)  # When the chain last grew.
     prunes_from: RunningTime = RunningTime(0)  # Nothing is pruned before, because `keep_days` was lowered.
-    oldest: Annotated[LogIndex, Since(7)] = LogIndex(0)  # No object of the timeline shows an earlier state than this.
+    oldest: Annotated[LogIndex, Since(7)] = LogIndex(0)  # From RecordPruning. Only release 0.7.0 reads it.
 
     @property
     def log_needed_above(self) -> LogIndex:
@@ -76,6 +76,11 @@ class ArchiveRecord(Record, frozen=True):
     def withholds(self, index: LogIndex) -> bool:
         """Whether the material that the entry at `index` created must still wait for the archive."""
         return self.is_strict and index > max(self.released, self.strict_since)
+
+
+def region_prefix(region: str, region_id: str) -> str:
+    """Returns the region's own directory in an archive's place."""
+    return f"{region}-{region_id}/"
 
 
 def load_archive(state: StateReader) -> ArchiveRecord | None:
@@ -131,7 +136,7 @@ class RecordArchivedSegment(Body, frozen=True, tag=167):
 
 
 class RecordPruning(Body, frozen=True, tag=137):
-    """Internal: the leader has listed the timeline, and found no object that shows an earlier state than `oldest`."""
+    """Internal, from a leader of release 0.7.0: no object of the timeline shows an earlier state than `oldest`."""
 
     since: ClassVar[int] = features.ACCOUNTS.since
     is_deferrable: ClassVar[bool] = True

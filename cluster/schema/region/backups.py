@@ -1,7 +1,7 @@
 """The rows, commands and operations for backups and the recovery key."""
 
 from hashlib import sha256
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final, override
 
 from keycluster.cluster import features
 from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
@@ -33,6 +33,7 @@ class RecoveryKeyRecord(Record, frozen=True):
     created: ClusterTime
     wraps: tuple[tuple[int, bytes], ...]  # Each domain key generation, wrapped to `public_key`.
 
+    @override
     def __repr__(self) -> str:
         return f"RecoveryKeyRecord(created={self.created})"
 
@@ -79,6 +80,7 @@ class SetRecoveryKey(Body, frozen=True, tag=160):
     fingerprint: Annotated[bytes, Since(5)] = b""
     replaced_fingerprint: Annotated[bytes, Since(5)] = b""
 
+    @override
     def __repr__(self) -> str:
         return f"SetRecoveryKey(public key of {len(self.public_key)} bytes)"
 

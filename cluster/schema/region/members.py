@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from enum import StrEnum
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final, override
 
 from keycluster.cluster import features
 from keycluster.cluster.schema.command_parts import Body, Part
@@ -85,7 +85,9 @@ class JoinTokenRecord(Record, frozen=True):
     expires: ClusterTime
     used_by: NodeId | None = None  # The node that was admitted with it. Once set, no other node can use the token.
     issued_by: Annotated[str, Since(5)] = ""  # The id of an operator's access key.
+    sources: Annotated[tuple[str, ...], Since(8)] = ()  # Those of that session, or the person behind that access key.
 
+    @override
     def __repr__(self) -> str:
         return f"JoinTokenRecord({self.token_id.hex()}, role={self.role}, az={self.az}, used_by={self.used_by})"
 
@@ -139,6 +141,7 @@ class IssueJoinToken(Body, frozen=True, tag=65):
     role: MemberRole
     az: str
 
+    @override
     def __repr__(self) -> str:
         return f"IssueJoinToken({self.token_id.hex()}, role={self.role}, az={self.az})"
 
@@ -265,7 +268,7 @@ DECLARATIONS: Final = (
             "Starts removing a node. Poll `node_status` to see when it has left.",
             custody=False,
             scopes=(),
-            shown=(),
+            shown=("Theft",),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,

@@ -1,10 +1,10 @@
 """The row, commands and operations for the address at which clients reach the AWS API of all nodes."""
 
 import re
-from ipaddress import ip_address
 from typing import ClassVar, Final
 
 from keycluster.cluster import features
+from keycluster.cluster.policies.value_syntax import MAPPED, parse_address
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, SentBy, no_details, size_only, write
 from keycluster.cluster.schema.operation import operator_operation
@@ -27,15 +27,19 @@ def load_public_address(state: StateReader) -> PublicAddressRecord | None:
     return load(state, Table.PUBLIC_ADDRESS, ONLY_ROW, PublicAddressRecord)
 
 
-def host_and_port(url: str) -> tuple[str, int]:
-    """Parses a public address, which is in lower case. Raises ValueError."""
+def host_and_port(url: str, *, allows_mapped_zero: bool = True) -> tuple[str, int]:
+    """Parses a public address, which is in lower case. Raises ValueError.
+
+    Releases on Python 3.11 could store the host `::ffff:0.0.0.0`.
+    """
     found = _URL.fullmatch(url)
     if found is None or not 0 < int(found["port"] or 1) < 65_536:
         raise ValueError(URL_TEXT)
     host = found["ipv6"] or found["name"]
     if found["ipv6"] or not _NAME.fullmatch(host):
         try:
-            is_valid = not ip_address(host).is_unspecified
+            bits = int(parse_address(host))
+            is_valid = bits != 0 and (allows_mapped_zero or bits != MAPPED << 32)
         except ValueError:
             is_valid = False
         if not is_valid:

@@ -16,6 +16,7 @@ from keycluster.cluster.schema.declaration import (
 )
 from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, account_row, load
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import AccountId, ClusterTime
 from keycluster.cluster.versions import Since
 
@@ -30,16 +31,29 @@ class AccountRecord(Record, frozen=True):
     bytes_max: int | None = None
     name: Annotated[str, Since(7)] = ""
     created: Annotated[ClusterTime, Since(7)] = ClusterTime(0)  # For an older account, its oldest root key's time.
-    creator: Annotated[str, Since(7)] = ""  # The id of the access key that created it, if that is known.
+    creator: Annotated[str, Since(7)] = ""  # The id of the access key or person that created it, if that is known.
     # A hash of CreateAccount's parameters, which a repetition must match. Or the id of the access key that opened it.
     opening: Annotated[bytes, Since(7)] = b""
     # The time by which a restore's replay has postponed the account's key deletions, and the time of that backup.
     replayed_pause_ns: Annotated[int, Since(7)] = 0
     replayed_backup: Annotated[ClusterTime, Since(7)] = ClusterTime(0)
+    person: Annotated[str, Since(8)] = ""  # The person whose login led to it (`people.py`).
+    is_onboarded: Annotated[bool, Since(8)] = False  # Whether a session with the scope `accounts` created it.
+    calls_per_second: Annotated[int, Since(8)] = 0  # Its own rate limit, if it has one.
 
 
 def load_account(state: StateReader, account: AccountId) -> AccountRecord:
     return load(state, Table.ACCOUNTS, account_row(account), AccountRecord) or AccountRecord()
+
+
+def default_rate_limit(state: StateReader) -> int:
+    region = load_region(state)
+    return 0 if region is None else region.calls_per_second
+
+
+def rate_limit_of(account: AccountRecord, default: int) -> int:
+    """Returns the calls a second to which the use of the account's keys is limited, or 0 if it isn't."""
+    return account.calls_per_second or default
 
 
 class CountKeys(Body, frozen=True, tag=35):
@@ -57,6 +71,13 @@ class SetAccountQuota(Body, frozen=True, tag=72):
     keys_max: int | None
     aliases_max: int | None
     bytes_max: int | None
+    calls_per_second: Annotated[int | None, Since(features.RATE_LIMITS.since)] = None  # 0 removes the limit.
+
+
+class SetDefaultRateLimit(Body, frozen=True, tag=273):
+    since: ClassVar[int] = features.RATE_LIMITS.since
+
+    calls_per_second: int
 
 
 DECLARATIONS: Final = (
@@ -75,10 +96,10 @@ DECLARATIONS: Final = (
         SetAccountQuota,
         operator_operation(
             "SetAccountQuota",
-            "Changes an account's quota of keys, aliases and bytes.",
+            "Changes an account's quota of keys, aliases and bytes, or its rate limit.",
             custody=False,
             scopes=(),
-            shown=("Account", "KeysMax", "AliasesMax", "BytesMax"),
+            shown=("Account", "KeysMax", "AliasesMax", "BytesMax", "CallsPerSecond"),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,
@@ -88,10 +109,28 @@ DECLARATIONS: Final = (
             "keys_max": lambda body: body.keys_max,
             "aliases_max": lambda body: body.aliases_max,
             "bytes_max": lambda body: body.bytes_max,
+            "calls_per_second": lambda body: body.calls_per_second,
         },
         resources=(),
         details=no_details,
         restore=AfterRestore(Effect.NEITHER, has_steps=False, advice="the quota is that of the backup: set it again"),
+    ),
+    write(
+        SetDefaultRateLimit,
+        operator_operation(
+            "SetDefaultRateLimit",
+            "Limits the use of each account's keys, unless the account has a rate limit of its own.",
+            custody=False,
+            scopes=(),
+            shown=(),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={"calls_per_second": lambda body: body.calls_per_second},
+        resources=(),
+        details=no_details,
+        restore=AfterRestore(Effect.NEITHER, has_steps=False, advice="the limit is that of the backup: set it again"),
     ),
     unaudited_internal(CountKeys, grows=False, cost=size_only),
 )

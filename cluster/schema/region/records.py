@@ -47,6 +47,13 @@ class RegionRecord(Record, frozen=True):
     has_guardrail: Annotated[bool, Since(7)] = False  # Whether the guardrail's row exists.
     revoked_origins: Annotated[tuple[tuple[str, ClusterTime], ...], Since(7)] = ()
     """The access keys of the latest RevokeGrantsMadeBy, with its time. Their grants until then allow no CreateGrant."""
+    withdrawn_user_keys: Annotated[tuple[str, ...], Since(8)] = ()
+    """The latest access keys of users that operators have deleted, so that their ids don't pass for typing errors."""
+    lock_outs: Annotated[int, Since(8)] = 0  # Only credentials with this number work (theft rule T2).
+    locked_out: Annotated[ClusterTime, Since(8)] = ClusterTime(0)  # The time of the latest.
+    calls_per_second: Annotated[int, Since(8)] = 0  # The rate limit of the accounts that have none of their own.
+    material_uses_since: Annotated[ClusterTime, Since(8)] = ClusterTime(0)
+    """The time since which no use of a key's material is missing: that of the upgrade, or of the latest restore."""
 
 
 def load_region(state: StateReader) -> RegionRecord | None:
@@ -57,6 +64,11 @@ def region_version(state: StateReader) -> int:
     """Returns the region's version, which determines the formats that `apply` writes."""
     region = load_region(state)
     return FIRST if region is None else region.version
+
+
+def count_lock_outs(state: StateReader) -> int:
+    region = load_region(state)
+    return 0 if region is None else region.lock_outs
 
 
 def is_confirmed(region: RegionRecord, access_key: AccessKeyRecord) -> bool:

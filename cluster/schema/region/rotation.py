@@ -1,7 +1,7 @@
 """The rows, commands and operations for the region's own keys: domain key generations and CAs."""
 
 from enum import IntEnum, StrEnum
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final, override
 
 from msgspec.structs import replace
 
@@ -67,6 +67,7 @@ class AuthorityRecord(Record, frozen=True):
     private_key_sealed: bytes  # Purpose AUTHORITY, owner = the name.
     former: Annotated[tuple[FormerAuthority, ...], Since(2)] = ()  # The CAs that it has replaced, newest first.
 
+    @override
     def __repr__(self) -> str:
         return f"AuthorityRecord({self.name})"
 
@@ -84,6 +85,7 @@ class WrapRecord(Record, frozen=True):
     node: NodeId
     wrapped: bytes
 
+    @override
     def __repr__(self) -> str:
         return f"WrapRecord(generation={self.generation}, node={self.node})"
 
@@ -171,6 +173,7 @@ class ActivateDomainKey(Body, frozen=True, tag=182):
     recovery_key: bytes  # The public key that `recovery_wrap` is wrapped to. Both are empty if the region has none.
     recovery_wrap: bytes
 
+    @override
     def __repr__(self) -> str:
         return f"ActivateDomainKey({self.generation})"
 
@@ -182,6 +185,7 @@ class ResealSecrets(Body, frozen=True, tag=183):
 
     secrets: tuple[tuple[bytes, bytes], ...]  # Pairs of an old sealed secret's tag and its replacement.
 
+    @override
     def __repr__(self) -> str:
         return f"ResealSecrets({len(self.secrets)} secrets)"
 
@@ -201,6 +205,7 @@ class NewAuthority(Part, frozen=True):
     private_key_sealed: bytes
     link: bytes  # See `FormerAuthority.link`. Empty if the key is unchanged.
 
+    @override
     def __repr__(self) -> str:
         return f"NewAuthority({self.name})"
 

@@ -21,6 +21,8 @@ UNKNOWN_KIND: Final = "Kind must be one of"
 """Begins the error of a release that lacks a kind of revocation."""
 ROTATED_TO: Final = "rotated-to"
 """Marks material that its key may have been rotated to after the backup. Deleting it made the whole key unusable."""
+BY_OPERATOR: Final = "operator"
+"""Marks material that an operator has disabled, and so may enable again."""
 CHECK_ADMINISTRATOR: Final = "check-administrator"
 """With this name, NarrowKeyPolicy changes nothing, but fails if the key may have lost its last administrator."""
 ROOT_MANAGES: Final = "root-manages"
@@ -42,6 +44,7 @@ class Revocation(StrEnum):
     CANCEL_KEY_DELETION = "CancelKeyDeletion"  # key id
     DELETE_KEY_MATERIAL = "DeleteKeyMaterial"  # key id, material id or - for the first, `ROTATED_TO` or None
     EXPIRE_KEY_MATERIAL = "ExpireKeyMaterial"  # key id, material id or - for the first; `time` is the expiry
+    DISABLE_KEY_MATERIAL = "DisableKeyMaterial"  # key id, material id, `BY_OPERATOR` or None
     REVOKE_GRANT = "RevokeGrant"  # key id, grant id
     SET_TAG = "SetTag"  # key id, tag key, tag value or None
     SET_ALIAS = "SetAlias"  # alias, -, key id or None
@@ -81,6 +84,22 @@ class Revocation(StrEnum):
     CANCEL_CLOSURE = "CancelClosure"  # account
     POSTPONE_DELETIONS = "PostponeDeletions"  # account; `time` is the length of all its ended suspensions, in seconds
     EXTEND_GUARDRAIL = "ExtendGuardrail"  # -, -, policy
+    UNBIND_OPERATOR = "UnbindOperator"  # binding
+    NARROW_BINDING = "NarrowBinding"  # binding, -, `terms_text` of its successor; `time` is that one's `accounts_max`
+    REVOKE_PERSON = "RevokePerson"  # issuer's URL, subject
+    DECLARE_THEFT = "DeclareTheft"  # -, the stolen node or -; `time` is the declaration's
+    LOCK_OUT = "LockOut"  # `time` is the lock-out's
+    DISABLE_TRUST_ANCHOR = "DisableTrustAnchor"  # anchor's id
+    DELETE_TRUST_ANCHOR = "DeleteTrustAnchor"  # anchor's id
+    NARROW_TRUST_ANCHOR = "NarrowTrustAnchor"  # anchor's id, -, the newline-separated keys of the CAs to keep
+    REQUIRE_CRL = "RequireCrl"  # anchor's id, CRL's id, `Revocations.digest`
+    DISABLE_PROFILE = "DisableProfile"  # profile's id
+    DELETE_PROFILE = "DeleteProfile"  # profile's id
+    NARROW_PROFILE_ROLES = "NarrowProfileRoles"  # profile's id, -, the newline-separated ARNs of the roles to keep
+    LIMIT_PROFILE_SESSIONS = "LimitProfileSessions"  # profile's id; `time` is the longest session, in seconds
+    REFUSE_SESSION_NAMES = "RefuseSessionNames"  # profile's id
+    LIMIT_PROFILE_POLICIES = "LimitProfilePolicies"  # profile's id, -, one line of policy ARNs and the session policy
+    SET_CERTIFICATE_TAG = "SetCertificateTag"  # `trust-anchor/ID`, `profile/ID` or `crl/ID`, tag key, tag value or None
 
 
 ACCOUNT_KINDS: Final = (
@@ -90,6 +109,28 @@ ACCOUNT_KINDS: Final = (
     Revocation.POSTPONE_DELETIONS,
     Revocation.EXTEND_GUARDRAIL,
 )
+OPERATOR_KINDS: Final = (Revocation.UNBIND_OPERATOR, Revocation.NARROW_BINDING, Revocation.REVOKE_PERSON)
+CERTIFICATE_KINDS: Final = (
+    Revocation.DISABLE_TRUST_ANCHOR,
+    Revocation.DELETE_TRUST_ANCHOR,
+    Revocation.NARROW_TRUST_ANCHOR,
+    Revocation.REQUIRE_CRL,
+    Revocation.DISABLE_PROFILE,
+    Revocation.DELETE_PROFILE,
+    Revocation.NARROW_PROFILE_ROLES,
+    Revocation.LIMIT_PROFILE_SESSIONS,
+    Revocation.REFUSE_SESSION_NAMES,
+    Revocation.LIMIT_PROFILE_POLICIES,
+    Revocation.SET_CERTIFICATE_TAG,
+)
+_LATER_KINDS: Final = {
+    Revocation.DROP_REPLICA: features.REPLICA_DROP_REPLAY.since,
+    **dict.fromkeys(ACCOUNT_KINDS, features.ACCOUNTS.since),
+    **dict.fromkeys(OPERATOR_KINDS, features.OPERATOR_LOGINS.since),
+    **dict.fromkeys(CERTIFICATE_KINDS, features.CERTIFICATE_LOGINS.since),
+    Revocation.DISABLE_KEY_MATERIAL: features.DISABLED_MATERIAL.since,
+    **dict.fromkeys((Revocation.DECLARE_THEFT, Revocation.LOCK_OUT), features.THEFTS.since),
+}
 NOUNS: Final = {
     Revocation.NARROW_USER_POLICY: "user",
     Revocation.DELETE_USER: "user",
@@ -107,7 +148,7 @@ class ReplayRevocation(Body, frozen=True, tag=210):
     since: ClassVar[int] = features.REVOCATION_REPLAY.since
 
     kind: Revocation
-    account: str  # The account of the alias, user or role.
+    account: str  # The account of the alias, user, role, trust anchor or profile.
     target: str
     name: str
     value: str | None
@@ -119,11 +160,7 @@ class ReplayRevocation(Body, frozen=True, tag=210):
 
     @property
     def values_since(self) -> int:
-        if self.kind in ACCOUNT_KINDS:
-            return features.ACCOUNTS.since
-        if self.kind is Revocation.DROP_REPLICA:
-            return features.REPLICA_DROP_REPLAY.since
-        return features.REVOCATION_REPLAY.since
+        return _LATER_KINDS.get(self.kind, features.REVOCATION_REPLAY.since)
 
 
 DECLARATIONS: Final = (

@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.accounts.lifecycle import CompleteAccountErasure, EraseAccountRows
 from keycluster.cluster.schema.accounts.records import AccountState, SuspensionRecord, due_closure, must_outlive_closure
 from keycluster.cluster.schema.iam.credentials import load_access_key
@@ -16,6 +17,7 @@ from keycluster.cluster.schema.iam.groups import GroupRecord
 from keycluster.cluster.schema.iam.identities import IdentityCountsRecord, RoleRecord, UserRecord, load_identity_counts
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.records import StateReader, Table, account_row, decode_record, store
+from keycluster.cluster.schema.region.rotation import change_rotation
 from keycluster.cluster.state_machine.accounts.suspension import put_suspension
 from keycluster.cluster.state_machine.iam.access_keys import drop_access_key
 from keycluster.cluster.state_machine.iam.identities import drop_identity
@@ -63,6 +65,8 @@ def complete_account_erasure(transition: Transition, body: CompleteAccountErasur
     sessions = load_identity_counts(state, account).sessions  # Ticks may not have deleted all expired ones yet.
     store(state, Table.IDENTITY_COUNTS, account_row(account), IdentityCountsRecord(sessions=sessions))
     retire_stores(transition, account)
+    if transition.version >= features.ERASURE_EVIDENCE.since:  # Members then report a scrub up to this very entry.
+        change_rotation(state, erased_at=transition.index)
     transition.concerned.add(account)
 
 
@@ -111,6 +115,10 @@ _ERASED: Final[dict[Table, Callable[[Transition, bytes, bytes], None]]] = {
     Table.POLICY_VERSIONS: _only_the_row,
     Table.OIDC_PROVIDERS: _only_the_row,
     Table.DELETED_PROVIDERS: _only_the_row,
+    Table.TRUST_ANCHORS: _only_the_row,
+    Table.CERTIFICATE_PROFILES: _only_the_row,
+    Table.CRLS: _only_the_row,
+    Table.CRL_FILES: _only_the_row,
     Table.ORGANISATION_ACCOUNTS: _only_the_row,
 }
 """The tables whose rows begin with their account, in the order of erasure: no row goes before one that refers to it."""

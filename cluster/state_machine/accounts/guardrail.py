@@ -4,16 +4,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.guardrail import check_only_denies, read_new_guardrail
 from keycluster.cluster.authorisation.issuer_claims import check_issuers
-from keycluster.cluster.authorisation.stored_policies import read_new_policy
-from keycluster.cluster.policies import Document, PolicyKind
 from keycluster.cluster.schema.accounts.guardrail import GuardrailRecord, ResetKeyPolicy, SetGuardrail
 from keycluster.cluster.schema.iam.services import key_manager
 from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.schema.records import ONLY_ROW, StateReader, Table, store
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import ConflictException, MalformedPolicyDocumentException, NotFoundException
+from keycluster.cluster.wire.errors import ConflictException, NotFoundException
 
 
 def set_guardrail(transition: Transition, body: SetGuardrail) -> None:
@@ -24,15 +23,9 @@ def set_guardrail(transition: Transition, body: SetGuardrail) -> None:
 
 def check_guardrail(state: StateReader, text: str, version: int) -> None:
     """Raises LimitExceededException or MalformedPolicyDocumentException."""
-    document = read_new_policy(text, PolicyKind.IDENTITY, version)
+    document = read_new_guardrail(text, version)
     check_issuers(state, document, version)
     check_only_denies(document)
-
-
-def check_only_denies(document: Document) -> None:
-    for number, statement in enumerate(document.statements, 1):
-        if not statement.is_deny:
-            raise MalformedPolicyDocumentException(f"Statement {number} is an Allow, but a guardrail can only deny")
 
 
 def put_guardrail(transition: Transition, text: str | None) -> None:

@@ -27,10 +27,12 @@ from keycluster.cluster.schema.accounts.records import (
 from keycluster.cluster.schema.audit.journal import REGION_ACCOUNT
 from keycluster.cluster.schema.iam.credentials import access_key_row
 from keycluster.cluster.schema.iam.identities import HOUR_S, IdentityKind, RoleRecord, role_arn
+from keycluster.cluster.schema.iam.people import person_behind
 from keycluster.cluster.schema.limits import check_deletion_window
 from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.records import Table, account_row, store
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey
+from keycluster.cluster.schema.region.operators import load_bindings
 from keycluster.cluster.schema.region.quotas import load_account
 from keycluster.cluster.state_machine.accounts.register import check_known, check_not_closed
 from keycluster.cluster.state_machine.accounts.suspension import (
@@ -44,9 +46,11 @@ from keycluster.cluster.state_machine.iam.policy_holders import put_holder
 from keycluster.cluster.state_machine.keys.descriptions import days_from, unix_seconds
 from keycluster.cluster.state_machine.region.access_keys import create_access_key
 from keycluster.cluster.state_machine.region.custody import moment_of
+from keycluster.cluster.state_machine.region.operators import put_binding
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.account_names import ACCOUNT_NAME, looks_like_id
 from keycluster.cluster.wire.errors import (
     AlreadyExistsException,
     ConflictException,
@@ -54,8 +58,6 @@ from keycluster.cluster.wire.errors import (
     LimitExceededException,
     ValidationException,
 )
-
-_NAME_PATTERN: Final = re.compile(admin.ACCOUNT_NAME, re.ASCII)
 
 
 def create_account(transition: Transition, body: CreateAccount) -> admin.CreateAccountResponse:
@@ -72,8 +74,17 @@ def create_account(transition: Transition, body: CreateAccount) -> admin.CreateA
             raise AlreadyExistsException(f"The account id {account} is in use, or was")
         raise KMSInternalException("The new account id is taken: try again")
     _count_for_creator(transition)
-    creator = transition.caller.access_key_id
-    _name(transition, account, body.name, created=transition.now, creator=creator, opening=_opening(body))
+    creator = transition.access_key
+    _name(
+        transition,
+        account,
+        body.name,
+        created=transition.now,
+        creator=transition.creator_id,
+        opening=_opening(body),
+        person=person_behind(creator),
+        is_onboarded=creator is not None and creator.login is not None and creator.scope == Scope.ACCOUNTS,
+    )
     if root_key is not None:
         create_access_key(transition, CreateAccessKey(root_key))
     if body.role is not None:
@@ -113,6 +124,12 @@ def _response(
 def _count_for_creator(transition: Transition) -> None:
     creator = transition.access_key
     if creator is None or creator.scope != Scope.ACCOUNTS:
+        return
+    if creator.login is not None:  # Rule O2: each renewal would otherwise bring a new allowance.
+        binding = load_bindings(transition.state)[creator.login.binding]
+        if not binding.accounts_left:
+            raise LimitExceededException(f"The binding {binding.name} has created as many accounts as it may")
+        put_binding(transition, replace(binding, accounts_left=binding.accounts_left - 1))
         return
     if not creator.accounts_left:
         raise LimitExceededException("This access key has created as many accounts as it may: create another key")
@@ -163,8 +180,8 @@ def _name(transition: Transition, account: AccountId, name: str, **fields: Any) 
 
 
 def _check_name(name: str) -> None:
-    check_field(_NAME_PATTERN.fullmatch(name), "name")
-    if name.replace("-", "").isdigit():  # AWS's console writes ids with hyphens.
+    check_field(re.fullmatch(ACCOUNT_NAME, name), "name")
+    if looks_like_id(name):
         raise ValidationException("An account's name needs a letter, so that it can't be taken for an id")
 
 
@@ -195,6 +212,9 @@ def close_account(transition: Transition, body: CloseAccount) -> admin.CloseAcco
     check_deletion_window(body.window_days)
     check_known(transition.state, body.account)
     check_not_closed(transition.state, body.account)
+    for binding in load_bindings(transition.state).values():
+        if binding.account == body.account:  # Its sessions' calls would have no trail after the erasure.
+            raise ConflictException(f"The binding {binding.name} records its operators' calls in this account")
     date = days_from(transition.now, body.window_days)
     schedule_closure(transition, body.account, date)
     transition.concerned.add(body.account)

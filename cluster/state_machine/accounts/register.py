@@ -1,35 +1,29 @@
 """Keeps the register of accounts: a row for each, and an index of their root keys."""
 
-from typing import Final
-
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.accounts.records import is_account, is_closed, root_key_row
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
-from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX
 from keycluster.cluster.schema.records import (
     EMPTY_ROW,
-    SCAN_ROWS,
     StateReader,
     StateWriter,
     Table,
     account_row,
-    decode_record,
     store,
 )
+from keycluster.cluster.schema.region.access_keys import permanent_keys
 from keycluster.cluster.schema.region.quotas import load_account
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import ConflictException, NotFoundException
 
-_SESSIONS: Final = SESSION_KEY_PREFIX.encode()
-
 
 def register_access_key(state: StateWriter, access_key: AccessKeyRecord, *, creator: str = "") -> None:
-    """Registers the account of a root's or an operator's access key. `creator` is the caller's access key id."""
+    """Registers the account of a root's or an operator's access key. `creator` is `Transition.creator_id`."""
     account = access_key.account
     record = load_account(state, account)
     if not is_account(state, account):
-        record = replace(record, creator=creator, opening=access_key.access_key_id.encode())
+        record = replace(record, creator=creator, person=access_key.person, opening=access_key.access_key_id.encode())
     created = min(record.created or access_key.created, access_key.created)
     store(state, Table.ACCOUNTS, account_row(account), replace(record, created=created))
     if not access_key.operator and not access_key.scope:  # Rule A3: an erasure leaves operators' keys.
@@ -37,13 +31,10 @@ def register_access_key(state: StateWriter, access_key: AccessKeyRecord, *, crea
 
 
 def register_older_accounts(state: StateWriter) -> None:
-    """Registers the accounts from before version 7. It skips the sessions, which are most of the table."""
-    after = None
-    while rows := state.scan(Table.ACCESS_KEYS, after=after, limit=SCAN_ROWS):
-        for row, stored in rows:
-            if not row.startswith(_SESSIONS) and not (access_key := decode_record(stored, AccessKeyRecord)).identity:
-                register_access_key(state, access_key)
-        after = _SESSIONS + b"\xff" if rows[-1][0].startswith(_SESSIONS) else rows[-1][0]
+    """Registers the accounts from before version 7."""
+    for access_key in permanent_keys(state):
+        if not access_key.identity:
+            register_access_key(state, access_key)
 
 
 def check_known(state: StateReader, account: AccountId) -> None:

@@ -41,7 +41,9 @@ def event_at(index: LogIndex) -> bytes:
     return sha256(_REGIONS_LABEL + index.to_bytes(8, "big")).digest()[:EVENT_ID_BYTES]
 
 
-def note_change(transition: Transition, command: Command, encoded: bytes, response: bytes) -> Receipt | None:
+def note_change(
+    transition: Transition, command: Command, encoded: bytes, response: bytes, approved_by: tuple[str, ...]
+) -> Receipt | None:
     """Adds a successful command to the journal, if it is audited. Returns its receipt from version 3 on.
 
     `encoded` is the command as stored in the log, and `response` the encoded response in its outcome.
@@ -62,9 +64,10 @@ def note_change(transition: Transition, command: Command, encoded: bytes, respon
         tuple(sorted(transition.unique_ids.items())) if transition.version >= features.REPLAY_BY_UNIQUE_ID.since else ()
     )
     era, trails = transition.clock.era, _trails(transition, command)
-    change = ChangeRecord(now, transition.changed, encoded, resources, response, unique_ids, era, trails)
+    officers = approved_by if transition.version >= features.OPERATOR_LOGINS.since else ()
+    change = ChangeRecord(now, transition.changed, encoded, resources, response, unique_ids, era, trails, officers)
     store(transition.state, Table.CHANGES, event, change)
-    return Receipt(event, now, caller.access_key_id, caller.source, resources, unique_ids, era, trails)
+    return Receipt(event, now, caller.access_key_id, caller.source, resources, unique_ids, era, trails, officers)
 
 
 def _trails(transition: Transition, command: Command) -> tuple[str, ...]:

@@ -11,8 +11,10 @@ from hashlib import sha256
 from typing import Any, Final
 
 from keycluster.cluster import features
+from keycluster.cluster.authorisation.guardrail import check_only_denies, read_new_guardrail
+from keycluster.cluster.authorisation.guardrail_changes import guardrail_changes
 from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
-from keycluster.cluster.schema.accounts.guardrail import ResetKeyPolicy, SetGuardrail
+from keycluster.cluster.schema.accounts.guardrail import ResetKeyPolicy, SetGuardrail, load_guardrail
 from keycluster.cluster.schema.accounts.lifecycle import CloseAccount, CreateAccount, ResumeAccounts
 from keycluster.cluster.schema.accounts.records import is_account, is_closed
 from keycluster.cluster.schema.command_parts import Body
@@ -33,23 +35,44 @@ from keycluster.cluster.schema.multi_region.replicas import ReadmitReplica
 from keycluster.cluster.schema.operation import Scope
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.schema.region.access_keys import CreateAccessKey, CreateScopedAccessKey, RecoverAccessKey
+from keycluster.cluster.schema.region.access_keys import (
+    CreateAccessKey,
+    CreateScopedAccessKey,
+    NewAccessKey,
+    RecoverAccessKey,
+)
 from keycluster.cluster.schema.region.archive import ReleaseKeyMaterial, StopArchive
 from keycluster.cluster.schema.region.backups import SetRecoveryKey
 from keycluster.cluster.schema.region.clock import ConfirmTime
 from keycluster.cluster.schema.region.custody import RecoverQuorum, SetQuorum, officer_labels
 from keycluster.cluster.schema.region.members import AdmitMember, IssueJoinToken, RecoverRegion
+from keycluster.cluster.schema.region.operators import BindOperator, ReinstatePerson
 from keycluster.cluster.schema.region.public_address import SetPublicAddress
 from keycluster.cluster.schema.region.quotas import load_account
-from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.schema.region.restore import ConfirmRestore, NoteRollback, RestoreRegion
 from keycluster.cluster.schema.replay.revocations import ReplayRevocation
+from keycluster.cluster.schema.thefts.bulk_changes import PermitBulkChange
 from keycluster.cluster.types import AccountId
+from keycluster.cluster.wire.admin import BulkChange
+from keycluster.cluster.wire.errors import KmsError
+
+LOSSES_HEADING: Final = "\nAccess that would end, as of this request:\n"
+_CHANGES_CHARACTERS_MAX: Final = 100_000
+"""It leaves room for the losses. A description that is too long would make the guardrail irreplaceable."""
 
 
 def describe(body: Body, state: StateReader) -> str:
-    """Returns one sentence in the imperative. The command needn't be valid."""
+    """Returns one sentence in the imperative, and for a guardrail further lines. The command needn't be valid."""
     return _DESCRIPTIONS[type(body)](body, state)
+
+
+def losses_of(body: Body, version: int) -> str:
+    """Returns the lines that follow the description in an approval request, if the command has any."""
+    if not isinstance(body, SetGuardrail) or body.policy is None or version < features.GUARDRAIL_CHANGES.since:
+        return ""
+    lines = (body.losses or "INCOMPLETE: this wasn't checked. Ask for the output of --dry-run.").split("\n")
+    return LOSSES_HEADING + "\n".join(f"  {line}" for line in lines)
 
 
 def _quoted(value: object) -> str:
@@ -63,7 +86,7 @@ def _access_key(body: CreateAccessKey | RecoverAccessKey, state: StateReader) ->
         if body.access_key.operator
         else "an access key that is"
     )
-    return f"create {kind} the root of {_account(body.access_key.account, state)}"
+    return f"create {kind} the root of {_account(body.access_key.account, state)}{_key_terms(body.access_key)}"
 
 
 def _account(account: AccountId, state: StateReader) -> str:
@@ -86,9 +109,27 @@ def in_version_6(description: str) -> str:
 
 def _scoped_access_key(body: CreateScopedAccessKey, _: StateReader) -> str:
     text = f"create an operator's access key with the scope {body.scope} in account {body.access_key.account}"
-    if body.accounts_max:
-        return f"{text}. It can create {body.accounts_max:,} accounts without approval, and each can use public keys"
-    return f"{text}. It can read all accounts' trails, policies and grants" if body.scope == Scope.AUDIT else text
+    return text + _key_terms(body.access_key) + _scope_gains(body.scope, body.accounts_max)
+
+
+def _key_terms(key: NewAccessKey) -> str:
+    return (f", named {_quoted(key.name)}" if key.name else "") + (f", for {key.valid_s:,} s" if key.valid_s else "")
+
+
+def _scope_gains(scope: str, accounts_max: int) -> str:
+    if accounts_max:
+        return f". It can create {accounts_max:,} accounts without approval, and each can use public keys"
+    if scope == Scope.CUSTODY:
+        return ". It can request commands that affect custody, for the officers to approve"
+    return ". It can read all accounts' trails, policies and grants" if scope == Scope.AUDIT else ""
+
+
+def _binding(body: BindOperator, _: StateReader) -> str:
+    return (
+        f"give the scope {body.scope} to everybody whose token from {_quoted(body.issuer)} for the audience "
+        f"{_quoted(body.audience)} has {_quoted(body.value)} in its claim {_quoted(body.claim)}, as the binding "
+        f"{_quoted(body.name)} in account {body.account}{_scope_gains(body.scope, body.accounts_max)}"
+    )
 
 
 def _new_account(body: CreateAccount, _: StateReader) -> str:
@@ -106,8 +147,22 @@ def _resumption(body: ResumeAccounts, state: StateReader) -> str:
     return f"resume {'; '.join(named)}"
 
 
-def _guardrail(body: SetGuardrail, _: StateReader) -> str:
-    return "remove the guardrail" if body.policy is None else f"replace the guardrail with {_quoted(body.policy)}"
+def _guardrail(body: SetGuardrail, state: StateReader) -> str:
+    whole = "remove the guardrail" if body.policy is None else f"replace the guardrail with {_quoted(body.policy)}"
+    region = load_region(state)
+    if region is None or region.version < features.GUARDRAIL_CHANGES.since:
+        return whole
+    try:
+        if body.policy is not None:
+            check_only_denies(read_new_guardrail(body.policy, region.version))
+    except KmsError:
+        return whole
+    stored = load_guardrail(state, region)
+    present = None if stored is None else stored.policy
+    changes = "".join(f"\n  {line}" for line in guardrail_changes(present, body.policy))
+    if not changes or len(changes) > _CHANGES_CHARACTERS_MAX:
+        return whole
+    return f"{'remove' if body.policy is None else 'change'} the guardrail:{changes}"
 
 
 def _policy_reset(body: ResetKeyPolicy, state: StateReader) -> str:
@@ -193,10 +248,24 @@ def _take_back(body: TakeBackKey, _: StateReader) -> str:
     )
 
 
+def _bulk_change(body: PermitBulkChange, _: StateReader) -> str:
+    where = f"the accounts {_quoted(body.accounts)}" if body.accounts else "all accounts"
+    if body.change == BulkChange.REPLACE_ROOTS:
+        return f"create a new access key for each root that the lock-out has left without one, in {where}"
+    if body.change == BulkChange.ENABLE_MATERIAL:
+        return f"enable the material that operators have disabled in {where}. The thief's ciphertexts decrypt again"
+    recent = "also" if body.includes_recently_used else "but not"
+    return f"disable exposed key material in {where}, {recent} if it was used lately. Its data can't be decrypted"
+
+
 _TABLE: Final[dict[type[Body], Callable[[Any, StateReader], str]]] = {
     CreateAccessKey: _access_key,
     RecoverAccessKey: _recovered_access_key,
     CreateScopedAccessKey: _scoped_access_key,
+    BindOperator: _binding,
+    ReinstatePerson: lambda body, _: (
+        f"let the revoked subject {_quoted(body.subject)} of {_quoted(body.issuer)} sign on"
+    ),
     CreateAccount: _new_account,
     ResumeAccounts: _resumption,
     CloseAccount: lambda body, state: (
@@ -236,6 +305,7 @@ _TABLE: Final[dict[type[Body], Callable[[Any, StateReader], str]]] = {
     RestoreRegion: lambda body, _: f"restore the region on node {body.member.node}",
     NoteRollback: lambda body, _: f"continue from disks that were rolled back to entry {body.after}",
     RecoverRegion: lambda body, _: f"continue with node {body.node} alone",
+    PermitBulkChange: _bulk_change,
     SetQuorum: _quorum,
     RecoverQuorum: _quorum,
 }

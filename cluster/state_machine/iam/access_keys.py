@@ -16,6 +16,7 @@ from keycluster.cluster.schema.iam.identities import (
     load_user,
     user_arn,
 )
+from keycluster.cluster.schema.iam.people import person_behind
 from keycluster.cluster.schema.records import Table, store
 from keycluster.cluster.state_machine.iam.descriptions import new_access_key
 from keycluster.cluster.state_machine.iam.identities import targets_of
@@ -47,6 +48,8 @@ def create_access_key(transition: Transition, body: CreateUserAccessKey) -> iam.
         active=True,
         created=transition.now,
         identity=user.unique_id,
+        person=person_behind(transition.access_key),
+        lock_outs=transition.region.lock_outs,
     )
     _put_access_key(transition, access_key)
     access_keys = (*user.access_keys, access_key.access_key_id)

@@ -133,7 +133,7 @@ def session_description(state: StateReader, session: AccessKeyRecord) -> access.
 
 
 # The responses below contain a secret. Here it is sealed and Base64-encoded; the node that received the request unseals
-# it (`node/operations/handlers/iam/credentials.py`).
+# it (`node/kms/serving/handlers/iam/credentials.py`).
 
 
 def new_access_key(user: UserRecord, access_key: AccessKeyRecord) -> iam.CreateAccessKeyResponse:

@@ -171,7 +171,7 @@ def identities_behind(state: StateReader, document: Document) -> tuple[tuple[str
     """
     found = []
     for named in document.names:
-        unique_id = _unique_id(state, named)
+        unique_id = current_unique_id(state, named)
         if unique_id is not None:
             found.append((named.arn, unique_id))
         elif not is_aws_linked_role(state, named):
@@ -181,10 +181,11 @@ def identities_behind(state: StateReader, document: Document) -> tuple[tuple[str
 
 def is_missing(state: StateReader, named: NamedIdentity) -> bool:
     """Whether `identities_behind` rejects a policy because of this principal."""
-    return _unique_id(state, named) is None and not is_aws_linked_role(state, named)
+    return current_unique_id(state, named) is None and not is_aws_linked_role(state, named)
 
 
-def _unique_id(state: StateReader, named: NamedIdentity) -> str | None:
+def current_unique_id(state: StateReader, named: NamedIdentity) -> str | None:
+    """Returns the unique id of the user or role that currently has this ARN."""
     kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
     return unique_id_of(state, AccountId(named.account), named.name, named.path, kind)
 

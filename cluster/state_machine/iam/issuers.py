@@ -39,9 +39,12 @@ from keycluster.cluster.schema.iam.issuers import (
 )
 from keycluster.cluster.schema.iam.oidc_providers import accepted_audiences
 from keycluster.cluster.schema.records import StateReader, Table, store
+from keycluster.cluster.schema.region.operators import load_bindings
 from keycluster.cluster.state_machine.iam import session_rows
+from keycluster.cluster.state_machine.region.operators import remove_binding
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
+from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import (
     ConflictException,
     InvalidIdentityTokenException,
@@ -95,12 +98,22 @@ def _check_new(transition: Transition, url: str) -> None:
                 )
 
 
-def deregister_issuer(transition: Transition, body: DeregisterIssuer) -> None:
+def deregister_issuer(transition: Transition, body: DeregisterIssuer) -> admin.DeregisterIssuerResponse | None:
+    """The audit record shows the response, for a restore's replay. Without bindings there is none, as before them."""
     if load_issuer(transition.state, body.url) is None:
         raise NotFoundException(f"There is no issuer {body.url}")
-    transition.state.delete(Table.ISSUERS, body.url.encode())
-    _stop_discovery(transition, body.url)
-    session_rows.revoke_source(transition, body.url)
+    drop_issuer(transition, body.url)
+    # Rule O6: registering the issuer again for workloads would otherwise give its groups their scopes back.
+    names = tuple(name for name, binding in load_bindings(transition.state).items() if binding.issuer == body.url)
+    for name in names:
+        remove_binding(transition, name)
+    return admin.DeregisterIssuerResponse(removed_bindings=names) if names else None
+
+
+def drop_issuer(transition: Transition, url: str) -> None:
+    transition.state.delete(Table.ISSUERS, url.encode())
+    _stop_discovery(transition, url)
+    session_rows.revoke_source(transition, url)
 
 
 def is_issuer_url(url: str) -> bool:

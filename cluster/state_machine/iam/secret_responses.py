@@ -16,8 +16,12 @@ from keycluster.cluster.schema.iam.credentials import NewCredential, load_access
 from keycluster.cluster.schema.iam.identities import owner_of
 from keycluster.cluster.schema.iam.sessions import AssumeRole, AssumeRoleWithWebIdentity, GetSessionToken
 from keycluster.cluster.schema.operations import COMMANDS
+from keycluster.cluster.schema.region.operator_sessions import StartOperatorSession
+from keycluster.cluster.schema.roles_anywhere.logins import CreateSession
 from keycluster.cluster.state_machine.iam.identities import targets_of
 from keycluster.cluster.state_machine.iam.sessions import authorise_assuming, authorise_token
+from keycluster.cluster.state_machine.region.operator_sessions import authorise_login
+from keycluster.cluster.state_machine.roles_anywhere.logins import authorise_certificate
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.wire import iam
 from keycluster.cluster.wire.errors import KmsError, RequestAlreadyExecutedException
@@ -51,10 +55,16 @@ def _check_token(transition: Transition, body: AssumeRoleWithWebIdentity, _respo
     authorise_token(transition.state, transition.region, transition.now, transition.caller, body)
 
 
+def _check_certificate(transition: Transition, body: CreateSession, _response: bytes) -> None:
+    authorise_certificate(transition.state, transition.region, transition.now, transition.caller, body)
+
+
 _CHECKS: Final[dict[type[Body], Callable[[Transition, Any, bytes], object] | None]] = {
     CreateUserAccessKey: _check_access_key,
     AssumeRole: lambda transition, body, _response: authorise_assuming(transition, body),
     AssumeRoleWithWebIdentity: _check_token,
+    StartOperatorSession: lambda transition, body, _response: authorise_login(transition.state, transition.now, body),
+    CreateSession: _check_certificate,
     GetSessionToken: None,  # It needs no permission.
 }
 

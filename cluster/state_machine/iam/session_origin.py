@@ -6,6 +6,7 @@ from keycluster.cluster import features
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, SessionOrigin, WebIdentity, load_access_key
 from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX, RoleRecord
 from keycluster.cluster.schema.iam.issuers import issuer_name
+from keycluster.cluster.schema.iam.people import person_behind, person_of_token
 from keycluster.cluster.schema.iam.sessions import SOURCES_MAX, source_row, sources_of
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.wire.errors import ValidationException
@@ -17,8 +18,13 @@ def origin_of_token(transition: Transition, role: RoleRecord, token: WebIdentity
     """Returns the origin of a session started with an identity token. Each subject of an issuer has its own quota."""
     [subject] = token.values("sub")
     holder = source_row(f"{token.issuer}\n{subject}").hex()
-    started_by = f"{issuer_name(token.issuer)}:{subject[:SUBJECT_CHARACTERS_MAX]}"
-    return SessionOrigin(transition.index, (token.issuer, role.unique_id), holder, started_by)
+    person = (person_of_token(token),) if transition.version >= features.OPERATOR_LOGINS.since else ()
+    return SessionOrigin(transition.index, (token.issuer, *person, role.unique_id), holder, token_holder(token))
+
+
+def token_holder(token: WebIdentity) -> str:
+    """Returns `SessionOrigin.started_by`."""
+    return f"{issuer_name(token.issuer)}:{token.values('sub')[0][:SUBJECT_CHARACTERS_MAX]}"
 
 
 def origin_of_access_key(transition: Transition, role: RoleRecord, caller: AccessKeyRecord) -> SessionOrigin:
@@ -28,6 +34,9 @@ def origin_of_access_key(transition: Transition, role: RoleRecord, caller: Acces
     account id. Within the account, a chained session uses the quota of the caller that started the chain.
     """
     inherited = _live_sources(transition, caller) if caller.expires else ()
+    token = caller.web_identity
+    if token is not None and not person_behind(caller) and transition.version >= features.OPERATOR_LOGINS.since:
+        inherited += (person_of_token(token),)  # The caller is from before version 8.
     sources = tuple(dict.fromkeys((*inherited, caller.access_key_id, role.unique_id)))
     if len(sources) > SOURCES_MAX:
         raise ValidationException(
@@ -42,7 +51,7 @@ def origin_of_access_key(transition: Transition, role: RoleRecord, caller: Acces
         origin = SessionOrigin(transition.index, sources, f"sessions of {caller.identity}", caller.principal)
     else:
         origin = replace(caller.origin, index=transition.index, sources=sources)
-    lacks = caller.origin is not None and (caller.origin.lacks_sessions or inherited != caller.origin.sources)
+    lacks = caller.origin is not None and (caller.origin.lacks_sessions or not {*caller.origin.sources} <= {*inherited})
     return replace(origin, lacks_sessions=lacks and transition.version >= features.GRANT_ORIGINS.since)
 
 

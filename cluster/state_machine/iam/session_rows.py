@@ -38,6 +38,7 @@ from keycluster.cluster.schema.iam.sessions import (
 )
 from keycluster.cluster.schema.records import EMPTY_ROW, ONLY_ROW, StateReader, StateWriter, Table, decode_record, store
 from keycluster.cluster.schema.region.clock import applied_time
+from keycluster.cluster.schema.region.operators import binding_source
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
@@ -49,7 +50,7 @@ EXPIRED_PER_TICK_BEFORE_3: Final = 128  # Sessions had fewer rows before version
 
 
 def add_session(transition: Transition, session: AccessKeyRecord, terms: SessionTermsRecord | None) -> None:
-    state = transition.state
+    state, session = transition.state, replace(session, lock_outs=transition.region.lock_outs)
     if terms is not None and transition.version >= features.REQUIRED_SESSION_TERMS.since:
         session = replace(session, has_terms=True)
     store(state, Table.ACCESS_KEYS, access_key_row(session.access_key_id), session)
@@ -242,7 +243,8 @@ def _count_in_quotas(state: StateWriter, session: AccessKeyRecord, change: int) 
     if session.origin is None:
         return
     role = session.identity if is_role_session(session) else ""
-    for holder in filter(None, (role, session.origin.holder)):
+    binding = "" if session.login is None else binding_source(session.login.binding)
+    for holder in filter(None, (role, binding, session.origin.holder)):
         _count(state, session.account, holder, change)
 
 

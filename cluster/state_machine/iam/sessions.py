@@ -15,9 +15,9 @@ from keycluster.cluster import features
 from keycluster.cluster.authorisation.assuming import decide_on_role, values_of_assuming
 from keycluster.cluster.authorisation.denials import denial
 from keycluster.cluster.authorisation.guardrail import guardrail_of
-from keycluster.cluster.authorisation.principals import Subject, token_context
+from keycluster.cluster.authorisation.principals import Subject, token_context, token_subject
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Sender, Values, context_of
-from keycluster.cluster.policies import NOT_FOR_ROOTS, Context, as_service, web_identity
+from keycluster.cluster.policies import NOT_FOR_ROOTS, Context, as_service
 from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam import sessions
@@ -37,7 +37,8 @@ from keycluster.cluster.schema.iam.identities import (
     role_arn,
     session_arn,
 )
-from keycluster.cluster.schema.iam.issuers import TOKEN_SKEW_S, expired_token, issuer_arn
+from keycluster.cluster.schema.iam.issuers import TOKEN_SKEW_S, expired_token
+from keycluster.cluster.schema.iam.people import check_not_revoked
 from keycluster.cluster.schema.iam.services import service_of
 from keycluster.cluster.schema.iam.sessions import (
     AssumeRole,
@@ -50,6 +51,7 @@ from keycluster.cluster.schema.limits import check_range, constraint_broken
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.schema.roles_anywhere.logins import CreateSession
 from keycluster.cluster.state_machine.iam import session_rows
 from keycluster.cluster.state_machine.iam.access_keys import check_new_credential
 from keycluster.cluster.state_machine.iam.descriptions import new_session, new_web_session, session_credentials
@@ -119,7 +121,7 @@ def _authorise_session(
     context_with: Callable[[Values], Context],
 ) -> RoleRecord:
     """Returns the role if `subject` may have a session of it with `terms`, which are then stored as they are."""
-    role = _named_role(state, region, body.role_arn)
+    role = named_role(state, region, body.role_arn)
     tested = (
         (terms or sessions.NO_TERMS) if region.version >= features.IMPLICIT_TAG_CONDITIONS.since else _asked_terms(body)
     )
@@ -145,7 +147,7 @@ def _authorise_session(
 def assume_role_with_web_identity(
     transition: Transition, body: AssumeRoleWithWebIdentity
 ) -> sts.AssumeRoleWithWebIdentityResponse:
-    """Lets the holder of a valid identity token assume a role. Only the role's trust policy is evaluated."""
+    """Lets the holder of a valid identity token assume a role. The role's trust policy and the guardrail decide."""
     region, shown = transition.region, body.web_identity
     role, terms = authorise_token(transition.state, region, transition.now, transition.caller, body)
     transition.clearances += 1
@@ -200,8 +202,7 @@ def authorise_token(
     asked = _asked_terms(body)
     terms = session_terms(asked, version=region.version)
     sender = Sender(region.region, now, caller, None, state)
-    subject = Subject(web_identity(issuer_arn(region.partition, caller.account, shown.issuer)), Budget(region.version))
-    subject = subject.under(guardrail_of(state, region))
+    subject = token_subject(region, caller.account, shown, Budget(region.version)).under(guardrail_of(state, region))
 
     def context_with(values: Values) -> Context:
         return token_context(shown, context_of(lambda: sender, of_request=values))
@@ -222,6 +223,7 @@ def _check_token(state: StateReader, account: AccountId, now: ClusterTime, body:
     if now >= body.token_expires + TOKEN_SKEW_S * SECOND:
         raise expired_token(now, body.token_expires)
     check_token_accepted(state, account, token)
+    check_not_revoked(state, token)
 
 
 def revoke_role_sessions(transition: Transition, body: RevokeRoleSessions) -> RevokeRoleSessionsResponse:
@@ -270,7 +272,7 @@ def revocable_session(
     state: StateReader, caller: Caller, access_key_id: str, now: ClusterTime, version: int
 ) -> AccessKeyRecord | None:
     """Returns the live session with this id, if it is in the caller's account or the caller's credential started it."""
-    if (session := load_access_key(state, access_key_id)) is None:
+    if (session := load_access_key(state, access_key_id)) is None or session.login is not None:  # Rule O2.
         return None
     is_listed = sessions.is_role_session(session) or version >= features.SESSION_TOKEN_REVOCATION.since
     if not (is_listed and session.expires > now and still_stands(state, session)):
@@ -279,7 +281,7 @@ def revocable_session(
     return session if is_callers else None
 
 
-def _named_role(state: StateReader, region: RegionRecord, arn: str) -> RoleRecord | None:
+def named_role(state: StateReader, region: RegionRecord, arn: str) -> RoleRecord | None:
     """Returns the role with this ARN, or None if it doesn't exist."""
     parsed = Arn.parse(arn, any_prefix=True)
     if parsed is None or not parsed.resource.startswith("role/"):
@@ -305,19 +307,33 @@ def _begin_session(
         raise ValidationException("The requested DurationSeconds exceeds the MaxSessionDuration set for this role.")
     check_new_credential(transition, body.credential, SESSION_KEY_PREFIX)
     shown = body.web_identity.for_session() if isinstance(body, AssumeRoleWithWebIdentity) else None
+    origin = _origin(transition, role, shown)
+    return begin_role_session(transition, role, body, origin, terms, shown=shown)
+
+
+def begin_role_session(
+    transition: Transition,
+    role: RoleRecord,
+    asked: _Asks | CreateSession,
+    origin: SessionOrigin | None,
+    terms: sessions.SessionTermsRecord | None,
+    *,
+    shown: WebIdentity | None = None,
+) -> AccessKeyRecord:
+    """The caller has checked the new credential and the session's length."""
     begun = AccessKeyRecord(
-        access_key_id=body.credential.access_key_id,
+        access_key_id=asked.credential.access_key_id,
         account=role.account,
-        principal=session_arn(transition.region.partition, role, body.session),
-        secret_sealed=body.credential.secret_sealed,
+        principal=session_arn(transition.region.partition, role, asked.session),
+        secret_sealed=asked.credential.secret_sealed,
         version=1,
         operator=False,
         active=True,
         created=transition.now,
         identity=role.unique_id,
-        expires=ClusterTime(transition.now + body.seconds * SECOND),
+        expires=ClusterTime(transition.now + asked.seconds * SECOND),
         web_identity=shown,
-        origin=_origin(transition, role, shown),
+        origin=origin,
     )
     _store_session(transition, begun, role, terms)
     return begun
@@ -326,6 +342,8 @@ def _begin_session(
 def _store_session(
     transition: Transition, session: AccessKeyRecord, role: RoleRecord | None, terms: sessions.SessionTermsRecord | None
 ) -> None:
+    if transition.access_key is not None:  # Not as a source: an application's sessions outlast the person's revocation.
+        session = structs.replace(session, person=transition.access_key.person)
     session_rows.make_room(transition, session)
     _check_quotas(transition, session, role)
     session_rows.add_session(transition, session, terms)

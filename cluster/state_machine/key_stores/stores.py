@@ -32,6 +32,7 @@ from keycluster.cluster.schema.key_stores.records import (
     store_key_row,
 )
 from keycluster.cluster.schema.key_stores.stores import (
+    AbandonKeyStore,
     ChooseKeyStorePassword,
     ConnectCustomKeyStore,
     CreateCustomKeyStore,
@@ -45,15 +46,18 @@ from keycluster.cluster.schema.key_stores.stores import (
 from keycluster.cluster.schema.keys.lifecycle import CreateKey
 from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, RotationType
 from keycluster.cluster.schema.records import EMPTY_ROW, Table, store
+from keycluster.cluster.schema.region.copies import key_store_name, load_former_place
+from keycluster.cluster.state_machine.region.copies import note_former_key_store
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
 from keycluster.cluster.types import AccountId
-from keycluster.cluster.wire import operations
+from keycluster.cluster.wire import admin, operations
 from keycluster.cluster.wire.errors import (
     CloudHsmClusterInUseException,
     CloudHsmClusterInvalidConfigurationException,
     CloudHsmClusterNotActiveException,
     CloudHsmClusterNotFoundException,
     CloudHsmClusterNotRelatedException,
+    ConflictException,
     CustomKeyStoreHasCMKsException,
     CustomKeyStoreInvalidStateException,
     CustomKeyStoreNameInUseException,
@@ -108,6 +112,7 @@ def create_custom_key_store(
         cluster_id=body.cluster_id,
         created=transition.now,
         password_sealed=body.password_sealed,
+        lock_outs=transition.region.lock_outs,
     )
     _put(transition, new)
     transition.state.put(Table.ACCOUNT_KEY_STORES, account_key_store_row(account, new.store_id), EMPTY_ROW)
@@ -133,6 +138,7 @@ def update_custom_key_store(
     if body.password_sealed is not None:
         transition.check_sealed(body.password_sealed, "password")
         changed = replace(changed, password_sealed=body.password_sealed, next_password_sealed=b"")
+        changed = replace(changed, lock_outs=transition.region.lock_outs)
     _put(transition, changed)
     return operations.UpdateCustomKeyStoreResponse()
 
@@ -142,7 +148,7 @@ def delete_custom_key_store(
 ) -> operations.DeleteCustomKeyStoreResponse:
     """Deletes a store. Keys whose deletion is still pending stay in its HSMs.
 
-    The leader drops the rows of those pending deletions (`node/key_stores/deletions.py`).
+    The leader drops the rows of those pending deletions (`node/kms/serving/key_stores/deletions.py`).
     """
     known = _own(transition, body.custom_key_store_id)
     _check_state(known, ConnectionState.DISCONNECTED)
@@ -154,7 +160,27 @@ def delete_custom_key_store(
     return operations.DeleteCustomKeyStoreResponse()
 
 
+def abandon_key_store(transition: Transition, body: AbandonKeyStore) -> admin.AbandonKeyStoreResponse:
+    """Deletes an erased account's store, as its owner could have. A repetition changes nothing."""
+    state, store_id = transition.state, body.custom_key_store_id
+    if not is_erased(state, body.account):  # Until then the store may have keys, and the account may be resumed.
+        raise ConflictException(f"Account {body.account} isn't erased")
+    if (known := load_own_key_store(state, body.account, store_id)) is not None:
+        _drop(transition, known)
+        retire_stores(transition, body.account)
+    elif (former := load_former_place(state, key_store_name(store_id))) is None or former.account != body.account:
+        raise no_key_store(store_id)
+    return admin.AbandonKeyStoreResponse()
+
+
+def _has_deletions(transition: Transition, known: KeyStoreRecord) -> bool:
+    return bool(transition.state.scan(Table.HSM_DELETIONS, prefix=key_store_row(known.store_id), limit=1))
+
+
 def _drop(transition: Transition, known: KeyStoreRecord) -> None:
+    # After a restore or a rollback, the HSMs still have the keys that the lost writes created.
+    if _has_deletions(transition, known) or transition.region.backup_time:
+        note_former_key_store(transition, known)
     transition.state.delete(Table.KEY_STORES, key_store_row(known.store_id))
     transition.state.delete(Table.ACCOUNT_KEY_STORES, account_key_store_row(known.account, known.store_id))
 
@@ -223,7 +249,7 @@ def retire_stores(transition: Transition, account: AccountId) -> None:
     """
     state = transition.state
     for known in list(key_stores_of(state, account)):
-        if not state.scan(Table.HSM_DELETIONS, prefix=key_store_row(known.store_id), limit=1):
+        if not _has_deletions(transition, known):
             _drop(transition, known)
         elif known.state is ConnectionState.CONNECTED and known.outage is not None:
             _put(transition, replace(known, state=ConnectionState.FAILED, error=known.outage, outage=None))
@@ -323,6 +349,7 @@ HANDLERS: Final[Handlers] = {
     DisconnectCustomKeyStore: disconnect_custom_key_store,
     ChooseKeyStorePassword: choose_key_store_password,
     EndConnecting: end_connecting,
+    AbandonKeyStore: abandon_key_store,
     ForgetHsmKeys: forget_hsm_keys,
     NoteKeyStoreOutage: note_key_store_outage,
 }

@@ -1,7 +1,5 @@
 """Builds the descriptions of keys in AWS's responses from their records."""
 
-from hashlib import sha256
-
 from msgspec.structs import replace
 
 from keycluster.cluster import features, key_specs
@@ -16,9 +14,8 @@ from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import ClusterTime, KeyId
+from keycluster.cluster.wire.material_ids import material_digest
 from keycluster.cluster.wire.operations import KeyMetadata, MultiRegionConfiguration, MultiRegionKey, UnixSeconds
-
-_MATERIAL_LABEL = b"keycluster/key-material/1"
 
 
 def unix_seconds(time: ClusterTime) -> UnixSeconds:
@@ -28,7 +25,7 @@ def unix_seconds(time: ClusterTime) -> UnixSeconds:
 
 def key_material_id(key_id: KeyId, backing_key_id: bytes) -> str:
     """AWS's `KeyMaterialId` of one rotation: 64 hexadecimal digits. It reveals nothing about the material."""
-    return sha256(_MATERIAL_LABEL + key_id.encode() + backing_key_id).hexdigest()
+    return material_digest(key_id, backing_key_id).hex()
 
 
 def current_material_id(key: KeyRecord) -> str | None:

@@ -7,21 +7,26 @@ small batches, one per Tick, because a key may have 50,000 grants.
 Error messages are AWS's, where those are known.
 """
 
+import dataclasses
 import re
+from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from keycluster.cluster import features
-from keycluster.cluster.authorisation.denials import denial, unseen
-from keycluster.cluster.authorisation.grants import principal_named
+from keycluster.cluster.authorisation.authorise import without_suspension
+from keycluster.cluster.authorisation.denials import denial, owner_suspended, unseen
+from keycluster.cluster.authorisation.grants import allowing_grants, given_by, principal_named
 from keycluster.cluster.authorisation.request_context import values_of_constraint
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
 from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.cluster.policies import Principal
+from keycluster.cluster.policies import AccessRequest, Decision, Principal
+from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX, UNIQUE_ID_PATTERN
+from keycluster.cluster.schema.iam.people import PERSON_PREFIX, person_behind
 from keycluster.cluster.schema.iam.services import linked_role_arn, name_in
 from keycluster.cluster.schema.iam.sessions import sources_of
 from keycluster.cluster.schema.keys.grant_tokens import RANDOM_BYTES, NamedGrant, make_grant_token
@@ -83,6 +88,8 @@ from keycluster.cluster.wire.errors import (
 GONE_PER_TICK: Final = 128  # Deleting this many grants takes a few milliseconds.
 SIMILAR_GRANTS_MAX: Final = 16
 """The most grants of one grantee, operations and constraint that are searched for an id derived from a former ARN."""
+PARENTS_MAX: Final = 32
+"""The most grants of the caller that are searched for a parent that came from no withdrawn access key."""
 INDEX_BYTES: Final = BLOCK_BYTES
 """The bytes charged to the account's quota for one grant's index rows."""
 SOURCE_ARN_CHARACTERS_MAX: Final = 512  # This limit and the next two are AWS's.
@@ -98,9 +105,13 @@ def create_grant(transition: Transition, body: CreateGrant) -> operations.Create
     _check_operations(key, body)
     parent = _parent(transition, key)
     new = _new_grant(transition, key, body)
+    if parent is not None and transition.version >= features.REPEATED_GRANT_ORIGINS.since:
+        parent = _lasting_parent(transition, body, parent, new.grant_id)
     known = load_grant(transition.state, key.key_id, new.grant_id)
     if known is None:
         _add(transition, replace(new, origin=_origin(transition, parent)))
+    elif transition.version >= features.REPEATED_GRANT_ORIGINS.since:
+        _adopt(transition, known, _origin(transition, parent))
     _end_dry_run(body)
     token = make_grant_token(NamedGrant(key.account, key.key_id, new.grant_id), body.drawn[:RANDOM_BYTES])
     return operations.CreateGrantResponse(grant_token=token, grant_id=new.grant_id.hex())
@@ -109,10 +120,60 @@ def create_grant(transition: Transition, body: CreateGrant) -> operations.Create
 def _parent(transition: Transition, key: KeyRecord) -> GrantRecord | None:
     """Returns the grant that allowed the command, if any. Raises AccessDeniedException if it is being revoked."""
     parent = load_grant(transition.state, key.key_id, bytes.fromhex(transition.grant)) if transition.grant else None
-    for access_key_id, revoked in transition.region.revoked_origins:
-        if parent is not None and access_key_id in parent.origin and parent.created <= revoked:
-            raise AccessDeniedException(f"Grant {transition.grant} allows this call, but an operator is revoking it")
+    if parent is not None and _is_being_revoked(transition, parent):
+        raise AccessDeniedException(f"Grant {transition.grant} allows this call, but an operator is revoking it")
     return parent
+
+
+def _lasting_parent(transition: Transition, body: CreateGrant, parent: GrantRecord, child: bytes) -> GrantRecord:
+    """If several grants allow the command, prefers one that came from no withdrawn access key.
+
+    After an access key is replaced, the caller's older grants allow it too, and so may the repeated grant itself.
+    """
+
+    def lasts(grant: GrantRecord) -> bool:
+        return not (grant.grant_id == child or _is_being_revoked(transition, grant) or _is_orphaned(transition, grant))
+
+    if lasts(parent):
+        return parent
+    state, key_id, principal = transition.state, parent.key_id, transition.subject.principal
+    ids = islice(allowing_grants(state, key_id, principal, given_by(body), per_form=PARENTS_MAX), PARENTS_MAX)
+    others = (load_grant(state, key_id, bytes.fromhex(one)) for one in ids)
+    return next((one for one in others if one is not None and lasts(one)), parent)
+
+
+def _is_orphaned(transition: Transition, grant: GrantRecord) -> bool:
+    """Whether the grant came from a long-term access key that is now deactivated or deleted."""
+    others = SESSION_KEY_PREFIX, PERSON_PREFIX, UNKNOWN_ORIGIN, UNKNOWN_SESSIONS
+    ids = (one for one in grant.origin if not one.startswith(others))
+    return any((key := load_access_key(transition.state, one)) is None or not key.active for one in ids)
+
+
+def _holders(transition: Transition, origin: tuple[str, ...]) -> set[tuple[str, str]]:
+    """Returns the account and the user or role of each of these access keys that still exists."""
+    keys = (load_access_key(transition.state, one) for one in origin)
+    return {(key.account, key.identity) for key in keys if key is not None}
+
+
+def _is_being_revoked(transition: Transition, grant: GrantRecord) -> bool:
+    return any(key in grant.origin and grant.created <= revoked for key, revoked in transition.region.revoked_origins)
+
+
+def _adopt(transition: Transition, grant: GrantRecord, origin: tuple[str, ...]) -> None:
+    """Gives a repeated grant the caller's origin, so that it outlasts the revocation of a replaced access key's grants.
+
+    The caller could have created it now. One who may do so only through a leaked key's grant inherits that origin.
+    Another principal's grant stays theirs until its access key is withdrawn: that key may yet turn out to be stolen.
+    """
+    if origin == grant.origin:
+        return
+    if not (_is_orphaned(transition, grant) or _holders(transition, grant.origin) <= _holders(transition, origin)):
+        return
+    adopted = replace(grant, origin=origin)
+    # The grant keeps its date, so an earlier revocation of the caller's grants would end its delegation for good.
+    if origin and not _is_being_revoked(transition, adopted):
+        drop_grant(transition, grant)
+        _add(transition, adopted)
 
 
 def _origin(transition: Transition, parent: GrantRecord | None) -> tuple[str, ...]:
@@ -123,10 +184,11 @@ def _origin(transition: Transition, parent: GrantRecord | None) -> tuple[str, ..
     sources = (
         one for one in sources_of(transition.access_key) if not UNIQUE_ID_PATTERN.fullmatch(one) and "/" not in one
     )
+    person = filter(None, [person_behind(transition.access_key)])
     inherited = () if parent is None else parent.origin or (UNKNOWN_ORIGIN,)
     session = transition.access_key.origin
     expired = (UNKNOWN_SESSIONS,) if session is not None and session.lacks_sessions else ()
-    origin = tuple(dict.fromkeys((transition.caller.access_key_id, *sources, *expired, *inherited)))
+    origin = tuple(dict.fromkeys((transition.caller.access_key_id, *sources, *person, *expired, *inherited)))
     if len(origin) <= ORIGIN_MAX:
         return origin
     # A service may renew its grant through the previous one for years, each time from a new session.
@@ -184,16 +246,22 @@ def _authorise_retiring(transition: Transition, key: KeyRecord, grant: GrantReco
     retiring = "" if grant.retiring is None else grant.retiring.identity
     arn = key_arn(transition.region, grant.account, grant.key_id)
     context = transition.key_context(key, values) if sees_key else transition.context(values)
-    request = subject.request("kms:RetireGrant", arn, grant.account, context)
-    # Account rules A3 and A9 need the key's real account. With the caller's, it could delete a suspended account's
-    # grant, and would be told of the guardrail.
-    decision = subject.suspension_denial(request) or subject.guardrail_denial(request)
-    if decision is None:
+
+    def judge(request: AccessRequest) -> tuple[AccessRequest, Decision]:
+        # Account rules A3 and A9 need the key's real account. With the caller's, it could delete a suspended account's
+        # grant, and would be told of the guardrail.
+        if (barred := subject.suspension_denial(request) or subject.guardrail_denial(request)) is not None:
+            return request, barred
         if account in (grant.issuer, retiring):
-            request = subject.request("kms:RetireGrant", arn, account, context)
+            request = dataclasses.replace(request, account=account)
         named = grant.grant_id.hex() if _names(grant, subject.principal) else ""
-        decision = subject.under(None).decide(request, None, lambda: named)
+        return request, subject.under(None).decide(request, None, lambda: named)
+
+    request, decision = judge(subject.request("kms:RetireGrant", arn, grant.account, context))
     if not decision.allowed:
+        # Account rule A9. A grant names every other account's caller that may retire it, or that caller's account.
+        if (if_active := without_suspension(subject, request, decision)) is not None and judge(if_active)[1].allowed:
+            raise owner_suspended(request, decision)
         raise denial(request, decision)
     transition.changed = request.resource
     transition.clearances += 1

@@ -39,12 +39,14 @@ from keycluster.cluster.schema.keys.records import (
 )
 from keycluster.cluster.schema.multi_region.records import check_not_restoring, is_primary, is_replica, replicas_have
 from keycluster.cluster.schema.region.rotation import change_rotation
+from keycluster.cluster.schema.thefts.records import load_theft
 from keycluster.cluster.state_machine.keys.descriptions import (
     current_material_id,
     days_from,
     key_material_id,
     unix_seconds,
 )
+from keycluster.cluster.state_machine.keys.disabled_material import is_disabled
 from keycluster.cluster.state_machine.keys.material import (
     drop_pending,
     hold,
@@ -70,6 +72,7 @@ from keycluster.cluster.wire.errors import (
     UnsupportedOperationException,
     ValidationException,
 )
+from keycluster.cluster.wire.material_ids import material_digest
 
 FINGERPRINT_BYTES: Final = 32
 PARAMETERS_BYTES_MAX: Final = 4_096  # An import token and its public key together: 3,100 bytes with RSA-4096.
@@ -250,11 +253,22 @@ def _unknown_material(key: KeyRecord) -> KmsError:
 def rotate_to_pending(transition: Transition, key: KeyRecord) -> KeyRecord:
     """Returns the key encrypting with its pending material.
 
-    Raises KMSInvalidStateException if there is none, or if a replica hasn't reported that it has it.
+    Raises KMSInvalidStateException if there is none, if it is disabled, or if a replica hasn't reported that it has it.
     """
     now = transition.now
     for one in key.materials:
         if not one.is_bound and one.is_usable(now) and replicas_have(key, one.id):
+            if is_disabled(key, material_id := material_digest(key.key_id, one.id)):
+                raise KMSInvalidStateException(
+                    f"{transition.arn(key)} key material {material_id.hex()} is pending rotation, but is disabled. "
+                    "Delete it and import other material."
+                )
+            # Theft rule T1. The rotation would renew its date, and another import its index, so it would count as new.
+            if (theft := load_theft(transition.state)) is not None and theft.contained and theft.exposes(one):
+                raise KMSInvalidStateException(
+                    f"{transition.arn(key)} key material {material_id.hex()} is pending rotation, but a theft has "
+                    "exposed it. Delete it and import other material."
+                )
             return make_current(key, one.id, rotation=RotationType.ON_DEMAND, created=now)
     raise KMSInvalidStateException(f"No available key material pending rotation for the key: {transition.arn(key)}.")
 

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster import features
-from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN, UUID_PATTERN, key_arn
+from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.accounts.records import are_deletions_paused
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
@@ -59,6 +59,7 @@ from keycluster.cluster.wire.errors import (
     KMSInvalidStateException,
     ValidationException,
 )
+from keycluster.cluster.wire.key_ids import MULTI_REGION_PATTERN, UUID_PATTERN
 
 
 def create_key(transition: Transition, body: CreateKey) -> operations.CreateKeyResponse:

@@ -70,7 +70,7 @@ def rotate_key_on_demand(transition: Transition, body: RotateKeyOnDemand) -> ope
     elif body.backing is None:
         raise DependencyTimeoutException("The node that was asked had not heard of the key yet: try again")
     else:
-        rotated = _rotated(transition, key, body.backing, RotationType.ON_DEMAND)
+        rotated = with_new_material(transition, key, body.backing, RotationType.ON_DEMAND)
     transition.put_key(rotated, replacing=key)
     return operations.RotateKeyOnDemandResponse(
         key_id=key.key_id if transition.version < features.AWS_ROTATION_RESPONSES.since else transition.arn(key)
@@ -94,7 +94,7 @@ def rotate_key_automatically(transition: Transition, body: RotateKeyAutomaticall
         or may_be_outdated(transition, key)
     ):
         raise KMSInvalidStateException("The key is not due for rotation")
-    rotated = _rotated(transition, key, body.backing, RotationType.AUTOMATIC)
+    rotated = with_new_material(transition, key, body.backing, RotationType.AUTOMATIC)
     rotation_next = days_from(transition.now, key.rotation_period_days)
     transition.put_key(replace(rotated, rotation_next=rotation_next), replacing=key)
 
@@ -106,7 +106,9 @@ def _key_to_rotate(transition: Transition, reference: str) -> KeyRecord:
     return key
 
 
-def _rotated(transition: Transition, key: KeyRecord, backing: NewBackingKey, rotation: RotationType) -> KeyRecord:
+def with_new_material(
+    transition: Transition, key: KeyRecord, backing: NewBackingKey, rotation: RotationType
+) -> KeyRecord:
     """Returns the key with new material. It is held if it must first reach the archive or the key's replicas."""
     rotated = transition.add_backing_key(key, backing, rotation)
     if key.multi_region is None and load_archive(transition.state) is None:

@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN, UUID_PATTERN
+from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
 from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
@@ -23,11 +23,14 @@ from keycluster.cluster.schema.limits import (
 from keycluster.cluster.schema.records import EMPTY_ROW, Table
 from keycluster.cluster.state_machine.accounts.register import check_not_closed
 from keycluster.cluster.state_machine.keys.descriptions import days_from, key_material_id
-from keycluster.cluster.state_machine.keys.last_use import note_key_uses
+from keycluster.cluster.state_machine.keys.disabled_material import with_disabled
+from keycluster.cluster.state_machine.keys.last_use import note_key_uses, note_take_back
 from keycluster.cluster.state_machine.keys.material import with_materials
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field, check_public_key
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, LimitExceededException
+from keycluster.cluster.wire.key_ids import UUID_PATTERN
+from keycluster.cluster.wire.material_ids import material_digest
 
 
 def take_back_key(transition: Transition, body: TakeBackKey) -> admin.TakeBackKeyResponse:
@@ -49,12 +52,17 @@ def take_back_key(transition: Transition, body: TakeBackKey) -> admin.TakeBackKe
         key = with_materials(_without_materials(transition, body), lacking, current=body.current)
     else:
         key = _with_more_materials(known, body, lacking)
+    for one in body.materials:  # Otherwise a backup would bring back a thief's ciphertexts.
+        if one.is_disabled and (known is None or known.backing_key(one.backing.id) is None):
+            key = with_disabled(key, material_digest(key.key_id, one.backing.id), transition.now, by_operator=False)
     limit = admin.LOST_MATERIALS_MAX if key.spec == SYMMETRIC_DEFAULT else 1
     if len(key.backing_keys) > limit:
         raise LimitExceededException(
             f"Key {key.key_id} would have {len(key.backing_keys)} materials: the limit is {limit}"
         )
     transition.put_key(key, replacing=known)
+    if lacking:
+        note_take_back(transition, key.key_id)
     if known is None:
         transition.state.put(Table.ACCOUNT_KEYS, account_key_row(key.account, key.key_id), EMPTY_ROW)
         if (

@@ -4,43 +4,64 @@ By default, both requests are allowed for every account that operators have enab
 An account can restrict the requests by creating an IAM role that is named after the other region. Each request is then
 authorised against that role's permissions, although nobody assumes the role. The ARN of the caller in the other region
 plays no part.
+
+Both requests carry a tenant's call, so this region's guardrail and suspensions apply (account rules A3 and A8). The
+guardrail sees that role as the caller, or else the account's root. Updates of an existing replica need no consent: one
+that missed a rotation couldn't decrypt the other regions' data.
 """
 
+from dataclasses import replace
 from typing import Any, Final
 
 from keycluster.cluster import features
 from keycluster.cluster.authorisation.authorise import authorise_on
 from keycluster.cluster.authorisation.denials import denial
+from keycluster.cluster.authorisation.guardrail import guardrail_of
 from keycluster.cluster.authorisation.issuer_claims import check_issuers
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
-from keycluster.cluster.authorisation.request_context import values_of_new_replica
+from keycluster.cluster.authorisation.request_context import Values, values_of_new_replica
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import LOCKED_OUT, PolicyKind, Reason, root
+from keycluster.cluster.schema.accounts.records import is_suspended
 from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord, load_identity, load_role, load_user
 from keycluster.cluster.schema.keys.records import KeyRecord, ReplicaOffer
+from keycluster.cluster.state_machine.accounts.register import check_not_closed
 from keycluster.cluster.state_machine.iam.identities import is_missing
 from keycluster.cluster.state_machine.keys.policies import policy_fields
 from keycluster.cluster.state_machine.multi_region.replicas import creation_actions
 from keycluster.cluster.state_machine.transition import Transition
-from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
+from keycluster.cluster.types import AccountId
+from keycluster.cluster.wire.errors import AccessDeniedException, MalformedPolicyDocumentException
 
 ROLE_PREFIX: Final = "replicas-from-"
 ADMINISTRATORS_MAX: Final = 16
 """The number of a policy's users and roles that the lockout check tries."""
 
+_OF_LINK: Final[Values] = {("aws:SecureTransport", ""): ("true",), ("aws:SourceIp", ""): ()}
+"""Links always use TLS, and don't carry the caller's address."""
+
+
+def check_account(transition: Transition, account: AccountId) -> None:
+    """Raises KmsError unless the account is active here."""
+    check_not_closed(transition.state, account)
+    if transition.version >= features.GUARDED_REPLICAS.since and is_suspended(transition.state, account):
+        raise AccessDeniedException(
+            f"Account {account} is suspended in region {transition.region.region}. Ask that region's operator."
+        )
+
 
 def check_new_replica(transition: Transition, replica: KeyRecord, offer: ReplicaOffer, region: str) -> None:
-    """Raises AccessDeniedException if the account doesn't let `region` create this replica here.
+    """Raises AccessDeniedException unless the account and the guardrail let `region` create this replica here.
 
     The account controls that with the permissions of an optional IAM role that is named after `region`.
     """
     role = load_role(transition.state, replica.account, ROLE_PREFIX + region)
-    if role is not None:
-        values = values_of_new_replica(replica, bypasses_lockout_check=offer.bypasses_lockout_check)
-        for action in creation_actions(offer):
-            authorise_on(_subject(transition, role), action, "*", transition.context(values))
+    subject = _requester(transition, replica, role)
+    values = values_of_new_replica(replica, bypasses_lockout_check=offer.bypasses_lockout_check)
+    for action in creation_actions(offer):
+        authorise_on(subject, action, "*", transition.context(values))
 
 
 def replica_policy(transition: Transition, replica: KeyRecord, offer: ReplicaOffer) -> dict[str, Any]:
@@ -90,19 +111,27 @@ def check_lockout(transition: Transition, replica: KeyRecord) -> None:
 
 
 def check_new_primary(transition: Transition, key: KeyRecord, region: str) -> None:
-    """Raises AccessDeniedException if the account doesn't let `region` make this replica the primary.
+    """Raises AccessDeniedException unless the account and the guardrail let `region` make this replica the primary.
 
     If the account has an IAM role named after `region`, that role must be allowed UpdatePrimaryRegion on the key. If
-    there is no such role, the request is refused only if the key policy explicitly denies that action to the account's
-    root.
+    there is no such role, the request is refused only if the key policy or the guardrail explicitly denies that action
+    to the account's root.
     """
     role = load_role(transition.state, key.account, ROLE_PREFIX + region)
-    subject = _root(transition, key) if role is None else _subject(transition, role)
+    subject = _requester(transition, key, role)
     context = transition.key_context(key, {("kms:PrimaryRegion", ""): (transition.region.region,)})
     request = subject.request("kms:UpdatePrimaryRegion", transition.arn(key), key.account, context)
     decision = subject.decide(request, policy_of(key, transition.region.partition, transition.budget))
     if not decision.allowed and (role is not None or decision.reason is not Reason.NO_RESOURCE_POLICY):
         raise denial(request, decision)
+
+
+def _requester(transition: Transition, key: KeyRecord, role: RoleRecord | None) -> Subject:
+    """Returns the subject that stands for the caller in the other region."""
+    subject = _root(transition, key) if role is None else _subject(transition, role)
+    if transition.version < features.GUARDED_REPLICAS.since:
+        return subject
+    return replace(subject, guardrail=guardrail_of(transition.state, transition.region), guardrail_values=_OF_LINK)
 
 
 def _root(transition: Transition, key: KeyRecord) -> Subject:

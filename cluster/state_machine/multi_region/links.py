@@ -65,7 +65,7 @@ def offer_link(transition: Transition, body: OfferRegionLink) -> None:
     transition.check_sealed(body.private_keys_sealed, "private key")
     link = LinkRecord(region, LinkState.OFFERED, accounts, body.keys, body.private_keys_sealed, transition.now)
     transition.concerned.update(link.accounts)
-    put_link(transition.state, link)
+    put_link(transition.state, replace(link, lock_outs=transition.region.lock_outs))
 
 
 def accept_link(transition: Transition, body: AcceptRegionLink) -> None:

@@ -10,7 +10,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster import features
-from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN
 from keycluster.cluster.schema.keys.grants import load_key_grants
 from keycluster.cluster.schema.keys.records import (
     AWS_KMS,
@@ -38,7 +37,6 @@ from keycluster.cluster.schema.multi_region.records import (
 )
 from keycluster.cluster.schema.multi_region.reports import KeyEvent, KeyReport, ReceiveKeyReport
 from keycluster.cluster.schema.records import EMPTY_ROW, Table, encode_record
-from keycluster.cluster.state_machine.accounts.register import check_not_closed
 from keycluster.cluster.state_machine.keys.lifecycle import destroy_key
 from keycluster.cluster.state_machine.multi_region import consent, version_3
 from keycluster.cluster.state_machine.multi_region.membership import may_supply, vetted
@@ -62,6 +60,7 @@ from keycluster.cluster.wire.errors import (
     KMSInvalidStateException,
     ValidationException,
 )
+from keycluster.cluster.wire.key_ids import MULTI_REGION_PATTERN
 
 SYNCHRONIZE: Final = "SynchronizeMultiRegionKey"
 
@@ -232,7 +231,7 @@ def _create_replica(transition: Transition, body: ReceiveKeyReport, report: KeyR
     ):
         # Grants are stored under the key's id, so the new replica would inherit them.
         raise KMSInvalidStateException("The grants of the deleted replica are still being removed. Try again later.")
-    check_not_closed(transition.state, body.account)
+    consent.check_account(transition, body.account)
     check_kind(report.spec, report.usage, is_imported=is_imported)
     if report.public_key or not is_imported:
         check_public_key(report.public_key, report.spec)
@@ -271,13 +270,13 @@ def _create_replica(transition: Transition, body: ReceiveKeyReport, report: KeyR
 def _decide_handover(transition: Transition, key: KeyRecord, previous: str) -> KeyRecord:
     """Returns this replica after it has accepted or refused becoming the primary through UpdatePrimaryRegion.
 
-    The replica refuses if the account's policies or the key's state forbid the change. It also refuses if it lacks
-    imported key material, or a link to one of the key's regions. After a refusal, the region `previous` becomes the
-    primary again.
+    The replica refuses if a policy, the account's state or the key's state forbids the change. It also refuses if it
+    lacks imported key material, or a link to one of the key's regions. After a refusal, the region `previous` becomes
+    the primary again.
     """
     now, here, arn = transition.now, transition.region.region, transition.arn(key)
     try:
-        check_not_closed(transition.state, key.account)
+        consent.check_account(transition, key.account)
         consent.check_new_primary(transition, key, previous)
         if (state := key.state_at(now)) not in (KeyState.ENABLED, KeyState.UPDATING):
             raise KMSInvalidStateException(f"{arn} can't become the primary key in the state {state}.")

@@ -29,6 +29,11 @@ from keycluster.cluster.schema.region.archive import (
 )
 from keycluster.cluster.schema.region.records import TimelineFork
 from keycluster.cluster.state_machine.keys.material import make_current, put_material
+from keycluster.cluster.state_machine.region.copies import (
+    note_changed_archive,
+    note_former_archive,
+    note_former_timeline,
+)
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.types import KeyId, LogIndex, RunningTime
 from keycluster.cluster.wire import admin
@@ -62,6 +67,10 @@ def configure_archive(transition: Transition, body: ConfigureArchive) -> None:
         if before.timeline and transition.version >= features.ROLLBACK_DETECTION.since:
             transition.region = replace(transition.region, contested_timeline=before.timeline)
         leave_timeline(transition, after=before.log_needed_above)
+    if before is not None and before.place != body.place:
+        note_former_archive(transition, before)
+    elif before is not None and body.discards_chain:
+        note_changed_archive(transition, before)
     _store(transition, archive)
     _note_in_region(transition, has_archive=True)
 
@@ -101,7 +110,9 @@ def release_key_material(transition: Transition, body: ReleaseKeyMaterial) -> ad
 
 
 def stop_archive(transition: Transition, body: StopArchive) -> admin.StopArchiveResponse:
-    leave_timeline(transition, after=_existing(transition).log_needed_above)
+    archive = _existing(transition)
+    leave_timeline(transition, after=archive.log_needed_above)
+    note_former_archive(transition, archive)
     transition.state.delete(Table.ARCHIVE, ONLY_ROW)
     _note_in_region(transition, has_archive=False)
     return admin.StopArchiveResponse()
@@ -138,6 +149,7 @@ def leave_timeline(transition: Transition, *, after: LogIndex, keeps_watching: b
     if transition.version >= features.TIMELINE_PARENTS.since and archive is not None and archive.timeline:
         known = max(transition.region.known_timeline, archive.timeline)  # Fast clocks may have named it.
         fork = TimelineFork(archive.timeline, after)
+        note_former_timeline(transition.state, archive.timeline, shared=after)
         abandoned = fork if keeps_watching else transition.region.abandoned
         transition.region = replace(transition.region, fork=fork, known_timeline=known, abandoned=abandoned)
         store(transition.state, Table.REGION, ONLY_ROW, transition.region)

@@ -21,6 +21,7 @@ from keycluster.cluster.schema.region.custody import (
     SubmitApprovals,
     find_request,
 )
+from keycluster.cluster.schema.thefts.records import PERMIT_ROW
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
 from keycluster.cluster.wire.approvals import OFFICERS_MAX, Approval, Quorum
 from keycluster.cluster.wire.errors import AccessDeniedException, ValidationException
@@ -53,8 +54,9 @@ def submit_approvals(transition: Transition, body: SubmitApprovals) -> None:
 
 
 def end_approvals(state: StateWriter) -> None:
-    """Ends all approval requests, including approved ones."""
+    """Ends all approval requests, including approved ones, and the permit for a bulk change."""
     delete_rows(state, Table.APPROVAL_REQUESTS)
+    delete_rows(state, Table.THEFTS, prefix=PERMIT_ROW)
 
 
 def check_new_quorum(quorum: Quorum) -> None:

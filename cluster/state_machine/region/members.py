@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from keycluster.cluster import features
 from keycluster.cluster.consensus.membership import placement_allows, wanted_voters
 from keycluster.cluster.raft.messages import Membership
+from keycluster.cluster.schema.iam.sessions import sources_of
 from keycluster.cluster.schema.records import SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
 from keycluster.cluster.schema.region.members import (
     TOKEN_ID_BYTES,
@@ -47,10 +48,13 @@ from keycluster.cluster.schema.region.rotation import (
     load_rotation,
     wrap_row,
 )
+from keycluster.cluster.schema.thefts.records import load_theft
 from keycluster.cluster.state_machine.audit.spools import note_removal
 from keycluster.cluster.state_machine.multi_region.links import hold_links
 from keycluster.cluster.state_machine.region.archive import discard_chain, leave_timeline
+from keycluster.cluster.state_machine.region.copies import note_removed_node
 from keycluster.cluster.state_machine.region.custody import end_approvals
+from keycluster.cluster.state_machine.thefts.declaration import declare, note_shut_out
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED, Handlers, Transition, check_field
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId
 from keycluster.cluster.wire import admin
@@ -87,6 +91,8 @@ def issue_join_token(transition: Transition, body: IssueJoinToken) -> JoinTokenR
     token = JoinTokenRecord(body.token_id, body.secret_sealed, body.role, body.az, expires)
     if transition.version >= features.JOIN_TOKEN_ISSUERS.since:
         token = replace(token, issued_by=transition.caller.access_key_id)
+    if (issuer := transition.access_key) is not None and (issuer.login or issuer.person):
+        token = replace(token, sources=sources_of(issuer) or (issuer.person,))
     store(transition.state, Table.JOIN_TOKENS, body.token_id, token)
     return token
 
@@ -101,15 +107,15 @@ def revoke_join_token(transition: Transition, body: RevokeJoinToken) -> None:
     transition.state.delete(Table.JOIN_TOKENS, body.token_id)
 
 
-def revoke_join_tokens_of(transition: Transition, access_key_id: str) -> None:
-    """Deletes the unused tokens that an access key issued, or may have issued before tokens named their issuers."""
+def revoke_join_tokens_of(transition: Transition, source: str) -> None:
+    """Deletes the unused tokens from an access key, a person or a binding, and those that name no issuer."""
     if transition.version < features.JOIN_TOKEN_ISSUERS.since:
         return
     after: bytes | None = None
     while rows := transition.state.scan(Table.JOIN_TOKENS, after=after, limit=SCAN_ROWS):
         for row, stored in rows:
             token = decode_record(stored, JoinTokenRecord)
-            if token.used_by is None and token.issued_by in ("", access_key_id):
+            if token.used_by is None and (token.issued_by in ("", source) or source in token.sources):
                 transition.state.delete(Table.JOIN_TOKENS, row)
         after = rows[-1][0]
 
@@ -143,19 +149,22 @@ def admit_member(transition: Transition, body: AdmitMember) -> MemberRecord:
 
 def begin_remove_member(transition: Transition, body: BeginRemoveMember) -> admin.RemoveNodeResponse:
     """Starts a member's removal. A node may also be reported as stolen after it has been removed."""
-    member = load_member(transition.state, body.node)
+    member, response = load_member(transition.state, body.node), admin.RemoveNodeResponse()
     if member is not None and body.stolen:
         check_may_replace_authorities(transition)
+        # A repetition declares no further theft, which would make the operator rotate every key again.
+        if transition.version >= features.THEFTS.since and not (member.is_stolen and load_theft(transition.state)):
+            response = admin.RemoveNodeResponse(theft=declare(transition, body.node).number)
         member = replace(member, is_stolen=True)
         _put_member(transition.state, member)
         delete_rows(transition.state, Table.JOIN_TOKENS)  # The stolen node can unseal their secrets.
         if member.state is MemberState.REMOVED:
             _shut_out(transition.state, member)
-            return admin.RemoveNodeResponse()
+            return response
     if member is None or member.state is MemberState.REMOVED:
         raise NotFoundException(f"There is no node {body.node}")
     if member.state is MemberState.REMOVING:
-        return admin.RemoveNodeResponse()
+        return response
     if member.wanted is MemberRole.VOTER:
         _check_placement(transition, {body.node: None})
     if member.role is None:
@@ -163,7 +172,7 @@ def begin_remove_member(transition: Transition, body: BeginRemoveMember) -> admi
         _remove(transition.state, member)
     else:
         _put_member(transition.state, replace(member, state=MemberState.REMOVING))
-    return admin.RemoveNodeResponse()
+    return response
 
 
 def set_voters(transition: Transition, body: SetVoters) -> None:
@@ -266,6 +275,7 @@ def _role(node: NodeId, membership: Membership) -> MemberRole | None:
 
 def _remove(state: StateWriter, member: MemberRecord) -> None:
     """Erases the node's keys and the domain keys wrapped to it. The row stays, so that its id is never reused."""
+    note_removed_node(state, member)
     removed = replace(
         member,
         identity_key=b"",
@@ -309,6 +319,7 @@ def _shut_out(state: StateWriter, member: MemberRecord) -> None:
     change_rotation(state, generation_due=True)
     if member.is_stolen:
         change_rotation(state, renewal_due=Renewal.REPLACE)
+        note_shut_out(state)
 
 
 def store_member(

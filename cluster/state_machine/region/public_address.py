@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from keycluster.cluster import features
 from keycluster.cluster.schema.records import ONLY_ROW, Table, store
 from keycluster.cluster.schema.region.public_address import (
     DeletePublicAddress,
@@ -16,7 +17,8 @@ from keycluster.cluster.wire.errors import ValidationException
 
 def set_public_address(transition: Transition, body: SetPublicAddress) -> admin.SetPublicAddressResponse:
     try:
-        host_and_port(body.url)  # Every node puts the host into its certificate.
+        # Every node puts the host into its certificate.
+        host_and_port(body.url, allows_mapped_zero=transition.version < features.LIBRARY_SYNTAX.since)
     except ValueError as error:
         raise ValidationException(f"The URL is invalid: {error}") from None
     if body.ca_certificates and body.uses_system_cas:

@@ -19,6 +19,7 @@ from keycluster.cluster.schema.key_stores.records import ConnectionState, KeySto
 from keycluster.cluster.schema.multi_region.records import note_resumed
 from keycluster.cluster.schema.records import ONLY_ROW, SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
 from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.cluster.schema.region.operators import BindingRecord
 from keycluster.cluster.schema.region.restore import ConfirmRestore, NoteRollback, RestoreRegion
 from keycluster.cluster.schema.region.rotation import change_rotation
 from keycluster.cluster.schema.region.settings import RecordSettings
@@ -28,6 +29,7 @@ from keycluster.cluster.state_machine.iam.session_rows import drop_session
 from keycluster.cluster.state_machine.multi_region.links import hold_links
 from keycluster.cluster.state_machine.region.archive import OUTDATED, discard_chain, leave_timeline
 from keycluster.cluster.state_machine.region.clock import held_for_a_day, held_until_confirmed
+from keycluster.cluster.state_machine.region.copies import note_former_archive, note_lost_history, note_replaced_nodes
 from keycluster.cluster.state_machine.region.custody import end_approvals
 from keycluster.cluster.state_machine.region.founding import check_first, store_first
 from keycluster.cluster.state_machine.transition import Handlers, Transition
@@ -46,13 +48,15 @@ OLD_REGIONS: Final = (
     Table.AUDIT_SPOOLS,
     Table.LAST_BACKUP,
     Table.ARCHIVE,
+    Table.SCRUBS,
 )
 """The tables that a restore empties."""
-_DATED: Final[dict[Table, type[AccessKeyRecord | UserRecord | RoleRecord | GroupRecord]]] = {
+_DATED: Final[dict[Table, type[AccessKeyRecord | UserRecord | RoleRecord | GroupRecord | BindingRecord]]] = {
     Table.ACCESS_KEYS: AccessKeyRecord,
     Table.USERS: UserRecord,
     Table.ROLES: RoleRecord,
     Table.GROUPS: GroupRecord,
+    Table.OPERATOR_BINDINGS: BindingRecord,
 }
 
 
@@ -62,6 +66,9 @@ def restore_region(transition: Transition, body: RestoreRegion) -> None:
     check_first(body.member, body.access_key)
     state = transition.state
     leave_timeline(transition, after=body.after)
+    note_replaced_nodes(transition)
+    if (archive := load_archive(state)) is not None:
+        note_former_archive(transition, archive)
     for table in OLD_REGIONS:
         delete_rows(state, table)
     if not body.keeps_public_address:  # After a restore drill it would send clients to the original region.
@@ -95,9 +102,12 @@ def _await_confirmation(transition: Transition, backup_time: ClusterTime, *, fro
     _disconnect_key_stores(state)
     drop_discovered_keys(transition)
     hold_links(state)
+    note_lost_history(transition)
     if transition.clock.era:
         _backdate_identities(state, ClusterTime(transition.now - 1))
     region = replace(transition.region, held_before=transition.now, backup_time=backup_time, from_archive=from_archive)
+    if transition.version >= features.DISABLED_MATERIAL.since:  # The uses since the backup are lost.
+        region = replace(region, material_uses_since=transition.now)
     store(state, Table.REGION, ONLY_ROW, region)
     store(state, Table.CLOCK, ONLY_ROW, held_until_confirmed(transition.clock))
     change_rotation(state, generation_due=True)  # Other machines still have the domain key, and may be anywhere.
@@ -128,7 +138,7 @@ def _end_all_sessions(transition: Transition) -> None:
 
 
 def _backdate_identities(state: StateWriter, latest: ClusterTime) -> None:
-    """Keeps access keys and identities that fast clocks dated from passing for ones created after the restore."""
+    """Keeps access keys, identities and bindings that fast clocks dated from passing for newer than the restore."""
     for table, kind in _DATED.items():
         after: bytes | None = None
         while rows := state.scan(table, after=after, limit=SCAN_ROWS):

@@ -37,10 +37,12 @@ from keycluster.cluster.schema.region.clock import (
 )
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.region.rotation import change_rotation, generation_row, load_generations
+from keycluster.cluster.schema.thefts.records import load_theft
 from keycluster.cluster.state_machine.accounts.suspension import put_suspension
 from keycluster.cluster.state_machine.iam.session_rows import drop_session
 from keycluster.cluster.state_machine.multi_region.replicas import UPDATING_NS
 from keycluster.cluster.state_machine.multi_region.settle import with_shared
+from keycluster.cluster.state_machine.thefts.declaration import put_theft
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, RunningTime
 from keycluster.cluster.wire.errors import ConflictException
@@ -73,9 +75,16 @@ def correct_time(transition: Transition, body: CorrectTime) -> None:
     )
     store(state, Table.TIME_CORRECTION, ONLY_ROW, correction)
     delete_rows(state, Table.JOIN_TOKENS)
+    if transition.region.material_uses_since > now:
+        store(state, Table.REGION, ONLY_ROW, replace(transition.region, material_uses_since=now))
     for generation in load_generations(state):
         if generation.created > now:
             store(state, Table.GENERATIONS, generation_row(generation.number), replace(generation, created=now))
+    if (theft := load_theft(state)) is not None:  # Otherwise new material would pass for older than the containment.
+        dates = {name: min(getattr(theft, name), now) for name in ("declared", "shut_out", "locked_out", "contained")}
+        put_theft(state, replace(theft, **dates))
+    if transition.region.locked_out > now:  # Otherwise no identity token is new enough for an operator (rule T5).
+        store(state, Table.REGION, ONLY_ROW, replace(transition.region, locked_out=now))
     backup = load_last_backup(state)
     if backup is not None and backup.taken > now:
         state.delete(Table.LAST_BACKUP, ONLY_ROW)  # Its age is unknown, so `status` asks for a new one.

@@ -15,6 +15,7 @@ from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.schema.region.rotation import AuthorityRecord, change_rotation
 from keycluster.cluster.state_machine.accounts.register import register_older_accounts
 from keycluster.cluster.state_machine.iam import session_rows
+from keycluster.cluster.state_machine.region.copies import register_older_places
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.versions import KNOWN
 
@@ -41,6 +42,8 @@ def raise_version(state: StateWriter, version: int) -> None:
     if region.version < features.OPERATOR_COPIES.since <= version and clock and clock.time != region.founded:
         region = replace(region, copies_since=clock.time)
     uses_since = region.uses_since or (ClusterTime(0) if clock is None else clock.time)
+    if region.version < features.DISABLED_MATERIAL.since <= version and clock and clock.time != region.founded:
+        region = replace(region, material_uses_since=clock.time)
     if region.version < features.REGION_ID.since <= version:
         region = replace(region, region_id=_new_region_id(state, region))
     if version >= features.REQUIRED_ARCHIVE_ROW.since:
@@ -48,6 +51,8 @@ def raise_version(state: StateWriter, version: int) -> None:
     store(state, Table.REGION, ONLY_ROW, replace(region, version=version, uses_since=uses_since))
     if region.version < features.ACCOUNTS.since <= version:
         register_older_accounts(state)
+    if region.version < features.ERASURE_EVIDENCE.since <= version:
+        register_older_places(state, region)
     if region.version < features.HYBRID_WRAPS.since:
         delete_rows(state, Table.WRAPS)
         if any(member.state is MemberState.REMOVED for member in load_members(state)):

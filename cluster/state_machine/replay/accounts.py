@@ -10,9 +10,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.guardrail import as_identity_policy, check_only_denies, read_new_guardrail
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
-from keycluster.cluster.authorisation.stored_policies import read_new_policy
-from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.policies.document import CURRENT
 from keycluster.cluster.policies.language_versions import current_statements
 from keycluster.cluster.schema.accounts.guardrail import load_guardrail
@@ -26,13 +25,15 @@ from keycluster.cluster.schema.accounts.records import (
     load_suspension,
 )
 from keycluster.cluster.schema.records import StateReader, Table, account_row, store
+from keycluster.cluster.schema.region.operators import load_bindings
 from keycluster.cluster.schema.region.quotas import load_account
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.replay.revocations import ReplayRevocation, Revocation
-from keycluster.cluster.state_machine.accounts.guardrail import check_only_denies, put_guardrail
+from keycluster.cluster.state_machine.accounts.guardrail import put_guardrail
 from keycluster.cluster.state_machine.accounts.lifecycle import name_account
 from keycluster.cluster.state_machine.accounts.suspension import begin_sweep, put_suspension, schedule_closure
 from keycluster.cluster.state_machine.region.custody import moment_of
+from keycluster.cluster.state_machine.region.operators import remove_binding
 from keycluster.cluster.state_machine.replay.dates import is_later, replayed_date
 from keycluster.cluster.state_machine.replay.iam import Change
 from keycluster.cluster.state_machine.transition import Transition, check_field
@@ -75,6 +76,10 @@ def _close(state: StateReader, _region: RegionRecord, body: ReplayRevocation) ->
         return None
 
     def close(transition: Transition) -> None:
+        # CloseAccount needed the account's bindings gone, but the records of their removal may be lost or ignored.
+        for binding in load_bindings(transition.state).values():
+            if binding.account == account:
+                remove_binding(transition, binding.name)
         record = load_account(transition.state, account)
         record = replace(record, created=record.created or transition.now)
         store(transition.state, Table.ACCOUNTS, account_row(account), record)
@@ -122,13 +127,13 @@ def _postpone_deletions(state: StateReader, region: RegionRecord, body: ReplayRe
 def _extend_guardrail(state: StateReader, region: RegionRecord, body: ReplayRevocation) -> Change | None:
     if not body.value:
         raise ValidationException(f"{body.kind} needs a policy as its Value")
-    check_only_denies(read_new_policy(body.value, PolicyKind.IDENTITY, region.version))
+    check_only_denies(read_new_guardrail(body.value, region.version))
     stored = load_guardrail(state, region)
-    text = body.value if stored is None else _combined(stored.policy, body.value)
+    text = body.value if stored is None else _combined(*map(as_identity_policy, (stored.policy, body.value)))
     if text is None:
         return None
     try:
-        read_new_policy(text, PolicyKind.IDENTITY, region.version)
+        read_new_guardrail(text, region.version)
     except LimitExceededException as error:
         raise LimitExceededException(
             f"The backup's guardrail and this one don't fit into one policy: set the guardrail yourself, and replay "

@@ -51,6 +51,7 @@ from keycluster.cluster.state_machine.iam.users import move_user
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import LimitExceededException, ValidationException
+from keycluster.cluster.wire.policy_statements import document_of
 
 DENIALS_PREFIX: Final = "restored-denials-"
 """The prefix of the names of inline policies with copied Deny statements. The rest is a hash of the document."""
@@ -281,7 +282,6 @@ def _with_denials(holder: Holder, documents: Iterable[str]) -> Holder:
 
 def _denials(document: str) -> str:
     """Returns the policy document with only its Deny statements, or "" if it has no Deny statement."""
-    read = json.loads(document, parse_int=str, parse_float=str)
-    statements = read["Statement"] if isinstance(read["Statement"], list) else [read["Statement"]]
-    denials = [statement for statement in statements if statement["Effect"] == "Deny"]
+    read = document_of(document)
+    denials = [statement for statement in read["Statement"] if statement["Effect"] == "Deny"]
     return json.dumps(read | {"Statement": denials}, separators=(",", ":"), ensure_ascii=False) if denials else ""

@@ -50,7 +50,7 @@ def narrow_issuer(state: StateReader, body: ReplayRevocation) -> Make | None:
             discovery.document_url, discovery.allowed_hosts, discovery.ca_fingerprints
         )
     if not is_trusted or not audiences:
-        return deregister_issuer(state, body)
+        return partial(issuers.drop_issuer, url=body.target)  # A rotation of its keys has removed none of its bindings.
     narrowed = replace(issuer, keys=keys, audiences=audiences)
     if narrowed == issuer:
         return None

@@ -37,7 +37,6 @@ from keycluster.cluster.schema.iam.identities import (
     PolicyRecord,
     RoleRecord,
     UserRecord,
-    unique_id_of,
 )
 from keycluster.cluster.schema.iam.issuers import issuer_arn
 from keycluster.cluster.schema.iam.managed_policies import ManagedPolicyRecord, load_version
@@ -53,21 +52,29 @@ from keycluster.cluster.schema.records import StateReader, Table, load, store
 from keycluster.cluster.schema.region.access_keys import DeactivateAccessKey
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.region.rotation import Renewal, change_rotation, load_authority, load_rotation
-from keycluster.cluster.schema.replay.revocations import NOUNS, ROTATED_TO, ReplayRevocation, Revocation
+from keycluster.cluster.schema.replay.revocations import BY_OPERATOR, NOUNS, ROTATED_TO, ReplayRevocation, Revocation
 from keycluster.cluster.state_machine.accounts.erasure import erase_identity
+from keycluster.cluster.state_machine.iam.identities import current_unique_id
 from keycluster.cluster.state_machine.iam.managed_policies import put_version
 from keycluster.cluster.state_machine.iam.organisations import check_membership, put_membership
 from keycluster.cluster.state_machine.iam.policy_holders import put_holder
 from keycluster.cluster.state_machine.iam.targets import Holder, holder_arn
 from keycluster.cluster.state_machine.keys import grants, imports
+from keycluster.cluster.state_machine.keys.disabled_material import (
+    check_room_to_disable,
+    with_disabled,
+)
 from keycluster.cluster.state_machine.keys.material import put_material
 from keycluster.cluster.state_machine.multi_region.links import put_link
 from keycluster.cluster.state_machine.multi_region.replicas import drop_replica
 from keycluster.cluster.state_machine.region.access_keys import deactivate_access_key
 from keycluster.cluster.state_machine.replay import issuers
 from keycluster.cluster.state_machine.replay.accounts import ACCOUNT_FINDERS, replayed_pause_ns
+from keycluster.cluster.state_machine.replay.certificates import CERTIFICATE_FINDERS, CertificateReplay
 from keycluster.cluster.state_machine.replay.dates import is_later, replayed_date
 from keycluster.cluster.state_machine.replay.iam import IAM_FINDERS, Change, IamReplay, find_holder
+from keycluster.cluster.state_machine.replay.operators import OPERATOR_FINDERS
+from keycluster.cluster.state_machine.replay.thefts import THEFT_FINDERS
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Handlers, Transition
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId
 from keycluster.cluster.wire import admin
@@ -78,6 +85,7 @@ from keycluster.cluster.wire.errors import (
     LimitExceededException,
     ValidationException,
 )
+from keycluster.cluster.wire.material_ids import is_material_id
 
 POLICY_KINDS: Final = {
     Revocation.NARROW_KEY_POLICY: PolicyKind.KEY,
@@ -122,8 +130,14 @@ def find_change(state: StateReader, region: RegionRecord, body: ReplayRevocation
         raise ValidationException("The command's time is malformed")
     if body.kind in IAM_FINDERS:
         return IAM_FINDERS[body.kind](IamReplay(state, region, body))
+    if body.kind in CERTIFICATE_FINDERS:
+        return CERTIFICATE_FINDERS[body.kind](CertificateReplay(state, region, body))
     if body.kind in ACCOUNT_FINDERS:
         return ACCOUNT_FINDERS[body.kind](state, region, body)
+    if body.kind in OPERATOR_FINDERS:
+        return OPERATOR_FINDERS[body.kind](state, region, body)
+    if body.kind in THEFT_FINDERS:
+        return THEFT_FINDERS[body.kind](state, region, body)
     return _FINDERS[body.kind](_Replay(state, region, body))
 
 
@@ -133,12 +147,6 @@ def stored_policy(state: StateReader, region: RegionRecord, body: ReplayRevocati
     The revocation's kind must be in `POLICY_KINDS`. Returns None if the policy's key, user or role doesn't exist.
     """
     return _Replay(state, region, body).stored_policy()
-
-
-def current_unique_id(state: StateReader, named: NamedIdentity) -> str | None:
-    """Returns the unique id of the user or role that currently has this ARN."""
-    kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
-    return unique_id_of(state, AccountId(named.account), named.name, named.path, kind)
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,6 +251,25 @@ class _Replay:
             return None
         expiring = put_material(key, replace(material, valid_to=expiry))
         return Change(self._arn(key), lambda transition: transition.put_key(expiring, replacing=key))
+
+    def disable_key_material(self) -> Change | None:
+        """Returns the change that repeats DisableKeyMaterial after a restore, whatever materials the key has now.
+
+        If the material is current again, the key encrypts nothing until it is rotated. If the key lacks it, a
+        take-back, an import or a related key may still bring it.
+        """
+        if not is_material_id(self.body.name):
+            raise ValidationException("The command's key material id is malformed")
+        key, material_id, by_operator = self._key, bytes.fromhex(self.body.name), self.body.value == BY_OPERATOR
+        if key is None or with_disabled(key, material_id, self._time, by_operator=by_operator) == key:
+            return None
+        check_room_to_disable(key, material_id)
+
+        def disable(transition: Transition) -> None:
+            disabled = with_disabled(key, material_id, transition.now, by_operator=by_operator)
+            transition.put_key(disabled, replacing=key, may_exceed_quota=True)
+
+        return Change(self._arn(key), disable)
 
     def revoke_grant(self) -> Change | None:
         key, grant_id = self._key, grants.parse_grant_id(self.body.name)
@@ -514,6 +541,7 @@ _FINDERS: Final[dict[Revocation, Callable[[_Replay], Change | None]]] = {
     Revocation.CANCEL_KEY_DELETION: _Replay.cancel_key_deletion,
     Revocation.DELETE_KEY_MATERIAL: _Replay.delete_key_material,
     Revocation.EXPIRE_KEY_MATERIAL: _Replay.expire_key_material,
+    Revocation.DISABLE_KEY_MATERIAL: _Replay.disable_key_material,
     Revocation.REVOKE_GRANT: _Replay.revoke_grant,
     Revocation.SET_TAG: _Replay.set_tag,
     Revocation.SET_ALIAS: _Replay.set_alias,

@@ -13,12 +13,15 @@ from keycluster.cluster.wire.admin.accounts import *
 from keycluster.cluster.wire.admin.audit import *
 from keycluster.cluster.wire.admin.backups import *
 from keycluster.cluster.wire.admin.clock import *
+from keycluster.cluster.wire.admin.copies import *
 from keycluster.cluster.wire.admin.fields import *
 from keycluster.cluster.wire.admin.grant_origins import *
 from keycluster.cluster.wire.admin.issuers import *
 from keycluster.cluster.wire.admin.links import *
 from keycluster.cluster.wire.admin.members import *
+from keycluster.cluster.wire.admin.operators import *
 from keycluster.cluster.wire.admin.replicas import *
 from keycluster.cluster.wire.admin.restores import *
 from keycluster.cluster.wire.admin.rotation import *
 from keycluster.cluster.wire.admin.status import *
+from keycluster.cluster.wire.admin.thefts import *

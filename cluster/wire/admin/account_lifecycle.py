@@ -1,16 +1,19 @@
 """Operators' requests and responses for accounts' life cycle, the guardrail, and the reset of a key policy."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, override
 
+from keycluster.cluster.wire.account_names import ACCOUNT_NAME
 from keycluster.cluster.wire.admin.accounts import AccountQuota
+from keycluster.cluster.wire.admin.audit import AuditHead
+from keycluster.cluster.wire.admin.copies import FormerPlace
 from keycluster.cluster.wire.admin.fields import AccessKeyIdText, AccountText
 from keycluster.cluster.wire.constraints import Length, Pattern, Range
 from keycluster.cluster.wire.custody import Claim
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 
-ACCOUNT_NAME: Final = r"^[a-z0-9][a-z0-9._-]{0,62}$"
 AccountName = Annotated[str, Pattern(ACCOUNT_NAME)]
 RESUMED_ACCOUNTS_MAX: Final = 1_000
+STATEMENT_FORMAT: Final = "keycluster/account-statement/1"
 
 
 class CreateAccountRequest(Shape, frozen=True, kw_only=True):
@@ -38,9 +41,10 @@ class CreateAccountResponse(Shape, frozen=True, kw_only=True):
     """The secret of the root's access key, which is shown only once."""
     role_arn: str | None = None
     creator: str | None = None
-    """The id of the access key that created the account. This and `created` are present unless `is_new`."""
+    """The id of the access key or person that created the account. This and `created` are present unless `is_new`."""
     created: UnixSeconds | None = None
 
+    @override
     def __repr__(self) -> str:
         return f"CreateAccountResponse(account={self.account!r}, name={self.name!r}, is_new={self.is_new})"
 
@@ -57,10 +61,12 @@ class NameAccountResponse(Shape, frozen=True, kw_only=True):
 class AccountEntry(AccountQuota, frozen=True, kw_only=True):
     name: str | None = None
     state: str | None = None
-    """`Active`, `Suspended`, `Closing`, `Erasing` or `Closed`. Absent for an unused id, and before region version 7."""
+    """`Active`, `Suspended`, `Closing`, `Erasing` or `Closed`. Absent for an unused id."""
     created: UnixSeconds | None = None
     creator: str | None = None
-    """The id of the access key that created the account, if that is known."""
+    """The id of the access key or person that created the account, if that is known."""
+    person: str | None = None
+    """The id of the person whose login led to the account."""
     suspended: UnixSeconds | None = None
     closes_at: UnixSeconds | None = None
     """The end of the closure's waiting period."""
@@ -70,7 +76,7 @@ class ListAccountsRequest(Shape, frozen=True, kw_only=True):
     name: AccountName | None = None
     """Lists only the account with this name, or with this id."""
     creator: AccessKeyIdText | None = None
-    """Lists only the accounts that this access key created. A page may then be empty."""
+    """Lists only the accounts that this access key or person created. A page may then be empty."""
     limit: Annotated[int, Range(1, 1000)] | None = None
     """The maximum number of entries in the response. The default is 100."""
     marker: AccountText | None = None
@@ -81,6 +87,8 @@ class ListAccountsResponse(Shape, frozen=True, kw_only=True):
     accounts: tuple[AccountEntry, ...]
     next_marker: str | None = None
     """Absent on the last page."""
+    default_calls_per_second: int | None = None
+    """The rate limit of each account that has none of its own. Absent if there is none."""
 
 
 class DescribeAccountRequest(Shape, frozen=True, kw_only=True):
@@ -89,11 +97,16 @@ class DescribeAccountRequest(Shape, frozen=True, kw_only=True):
 
 
 class RemainingCopy(Shape, frozen=True, kw_only=True):
-    """A place that may have an erased account's keys or data, and that the region can't erase."""
+    """A place that may still have an erased account's keys or data."""
 
     kind: str
-    """`backup-files`, `bucket-versions`, `timelines`, `related-keys`, `hsm-backups` or `trail`."""
+    """`node`, `archive`, `timelines`, `bucket-versions`, `stray-file`, `unknown-archive`, `key-store`, or the kind of
+    a former place. Outside the region: `backup-files`, `copies`, `related-keys`, `hsm-backups` or `trail`."""
     text: str
+    name: str | None = None
+    """The id of the node or key store, the timeline's prefix, or the former place's name. Absent if `is_outside`."""
+    is_outside: bool = False
+    """Whether these are copies that the region can never examine. `is_gone_from_region` says nothing about them."""
 
 
 class AccountErasure(Shape, frozen=True, kw_only=True):
@@ -106,11 +119,16 @@ class AccountErasure(Shape, frozen=True, kw_only=True):
     key_stores_left: tuple[str, ...] = ()
     """The custom key stores whose HSMs haven't all confirmed the deletion of the keys' material."""
     archive_loses_keys: UnixSeconds | None = None
-    """The date by which pruning should remove the keys from the archive. Absent once it has, and without an archive."""
+    """The date by which pruning should remove the keys from the archive's current timeline. Absent once it has."""
     is_archive_pruned: bool | None = None
-    """Whether the leader has found no object in the archive's timeline that is older than the erasure. Absent if the
-    region has no archive."""
+    """Whether a listing of the archive has just shown that no timeline can have the keys. Absent if the region has no
+    archive."""
     remaining_copies: tuple[RemainingCopy, ...] = ()
+    is_gone_from_region: bool = False
+    """Whether the account is erased, and all members, timelines, key stores and former places are known or attested to
+    have lost its keys. Only the copies with `is_outside` then remain."""
+    wiped_places: tuple[FormerPlace, ...] = ()
+    """The former places that count as clean because an operator has attested that."""
 
 
 class DescribeAccountResponse(AccountEntry, frozen=True, kw_only=True):
@@ -118,6 +136,38 @@ class DescribeAccountResponse(AccountEntry, frozen=True, kw_only=True):
 
     erasure: AccountErasure | None = None
     """Absent unless the account is closed, or is being closed."""
+
+
+class SignAccountStatementRequest(Shape, frozen=True, kw_only=True):
+    account: AccountText
+    files_sha256: Annotated[str, Pattern("^[0-9a-f]{64}$")] | None = None
+    """The hash of the list of an export's files. The statement repeats it, and the region doesn't check it."""
+
+
+class AccountStatement(Shape, frozen=True, kw_only=True):
+    """The region's statement about an account, for its owner."""
+
+    format: str
+    region: str
+    time: UnixSeconds
+    account: str
+    name: str | None = None
+    state: str
+    created: UnixSeconds | None = None
+    closes_at: UnixSeconds | None = None
+    erasure: AccountErasure | None = None
+    head: AuditHead | None = None
+    """Absent until the account's trail has a digest."""
+    files_sha256: str | None = None
+
+
+class SignAccountStatementResponse(Shape, frozen=True, kw_only=True):
+    statement: bytes
+    """An `AccountStatement` in JSON."""
+    signature: bytes
+    """RSASSA-PKCS1-v1_5 with SHA-256, over `statement`."""
+    public_key: bytes
+    """The key that also signs the region's digests (PKCS #1, DER)."""
 
 
 class ListAccountDependentsRequest(Shape, frozen=True, kw_only=True):
@@ -186,11 +236,43 @@ class GetGuardrailResponse(Shape, frozen=True, kw_only=True):
 
 class SetGuardrailRequest(Shape, frozen=True, kw_only=True):
     policy: Annotated[str, Length(0, 32768)]
-    """A policy of Deny statements, without principals. An empty string removes the guardrail."""
+    """A policy of Deny statements, whose only principal may be `*`. An empty string removes the guardrail."""
 
 
 class SetGuardrailResponse(Shape, frozen=True, kw_only=True):
     """Every node decides requests with the new guardrail."""
+
+
+class PreviewGuardrailRequest(Shape, frozen=True, kw_only=True):
+    policy: Annotated[str, Length(1, 32768)]
+    """The policy that would replace the guardrail."""
+    marker: Annotated[bytes, Length(1, 1024)] | None = None
+    """The previous response's `next_marker`."""
+
+
+class GuardrailLoss(Shape, frozen=True, kw_only=True):
+    """Access that a new guardrail would end. The conditions of the policies that give it aren't evaluated."""
+
+    principal: str
+    """An ARN, a service principal, or `*` for all other accounts. A root stands for its whole account."""
+    account_name: str | None = None
+    resource_type: str
+    """`key`, `role`, or `account` for the actions on neither, such as CreateKey and those of IAM."""
+    is_own: bool
+    """Whether the resources are in the principal's account."""
+    actions: tuple[str, ...]
+    is_certain: bool
+    """Whether every such request would be denied. Otherwise that depends on the request or the caller."""
+    statements: tuple[int, ...]
+    """The numbers of the new statements that deny it."""
+    count: int
+    """The number of resources. The same entry may be on several pages: add up its counts."""
+
+
+class PreviewGuardrailResponse(Shape, frozen=True, kw_only=True):
+    losses: tuple[GuardrailLoss, ...]
+    next_marker: bytes | None = None
+    """Absent on the last page. A page may be empty and not be the last."""
 
 
 class ResetKeyPolicyRequest(Shape, frozen=True, kw_only=True):

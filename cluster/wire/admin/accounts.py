@@ -1,11 +1,15 @@
 """Operators' requests and responses for accounts: access keys, quotas, services and organisations."""
 
-from typing import Annotated
+from typing import Annotated, Final, override
 
 from keycluster.cluster.wire.admin.fields import AccessKeyIdText, AccountText, QuotaNumber
 from keycluster.cluster.wire.constraints import Length, OneOf, Pattern, Range
 from keycluster.cluster.wire.custody import Claim
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
+
+KEY_NAME = r"[A-Za-z0-9_+=,.@-]([A-Za-z0-9_+=,.@ -]{0,62}[A-Za-z0-9_+=,.@-])?"
+KEY_VALID_S_MAX = 3_650 * 86_400
+KeyName = Annotated[str, Pattern(rf"^{KEY_NAME}$")]
 
 
 class CreateAccessKeyRequest(Shape, frozen=True, kw_only=True):
@@ -15,6 +19,8 @@ class CreateAccessKeyRequest(Shape, frozen=True, kw_only=True):
     claim: Claim | None = None
     """Random bytes that only the caller knows. A region with a quorum requires them, and gives the secret only to a
     call that repeats them."""
+    name: KeyName | None = None
+    """Says what the key is for. The default is its creator and date."""
 
 
 class CreateAccessKeyResponse(Shape, frozen=True, kw_only=True):
@@ -23,9 +29,10 @@ class CreateAccessKeyResponse(Shape, frozen=True, kw_only=True):
     """The secret, which is shown only once."""
     account: str
     is_new_account: bool | None = None
-    """Whether this access key has opened the account. Absent before region version 7."""
+    """Whether this access key has opened the account. Absent for an account from before region version 7."""
     account_name: str | None = None
 
+    @override
     def __repr__(self) -> str:
         return f"CreateAccessKeyResponse(access_key_id={self.access_key_id!r}, account={self.account!r})"
 
@@ -45,10 +52,15 @@ class CreateScopedAccessKeyRequest(Shape, frozen=True, kw_only=True):
     claim: Claim | None = None
     """Random bytes that only the caller knows. A region with a quorum requires them, and gives the secret only to a
     call that repeats them."""
+    name: KeyName | None = None
+    """Says what the key is for. The default is its creator and date."""
+    valid_seconds: Annotated[int, Range(60, KEY_VALID_S_MAX)] | None = None
+    """The time after which the key expires. A node of release 0.7.0 ignores it, so check the response's `expires`."""
 
 
 class CreateScopedAccessKeyResponse(CreateAccessKeyResponse, frozen=True, kw_only=True):
     scope: str
+    expires: UnixSeconds | None = None
 
 
 class DeactivateAccessKeyRequest(Shape, frozen=True, kw_only=True):
@@ -57,6 +69,9 @@ class DeactivateAccessKeyRequest(Shape, frozen=True, kw_only=True):
 
 class DeactivateAccessKeyResponse(Shape, frozen=True, kw_only=True):
     """The access key is deactivated: no node of the region accepts it any more."""
+
+    user_arn: str | None = None
+    """The user whose long-term access key it was, if any. Absent before region version 8."""
 
 
 class ListAccessKeysRequest(Shape, frozen=True, kw_only=True):
@@ -79,6 +94,15 @@ class AccessKeyEntry(Shape, frozen=True, kw_only=True):
     """`read`, `backup`, `daily`, `accounts`, `audit` or `all` for an operator's key."""
     accounts_left: int | None = None
     """With the scope `accounts`, the number of further accounts that it may create."""
+    name: str | None = None
+    """Absent for a user's access key."""
+    creator: str | None = None
+    """A person's name, an access key id or a node. Absent for a user's key, and before region version 8."""
+    person: str | None = None
+    """The id of the person whose login led to the key, also through other access keys."""
+    expires: UnixSeconds | None = None
+    last_used: UnixSeconds | None = None
+    """For a user's key and, from region version 8 on, an operator's. It can be up to an hour too early."""
 
 
 class ListAccessKeysResponse(Shape, frozen=True, kw_only=True):
@@ -98,6 +122,23 @@ class AccountQuota(Shape, frozen=True, kw_only=True):
     aliases_max: int
     """The maximum number of aliases per key."""
     bytes_max: int
+    calls_per_second: int | None = None
+    """The limit on the uses of the account's keys, whoever calls. Absent if there is none."""
+    has_default_rate_limit: bool | None = None
+    """Whether that limit is the one for all accounts."""
+
+
+RATE_LIMIT_MAX: Final = 1_000_000
+RateLimit = Annotated[int, Range(0, RATE_LIMIT_MAX)]
+
+
+class SetDefaultRateLimitRequest(Shape, frozen=True, kw_only=True):
+    calls_per_second: RateLimit
+    """0 removes the limit."""
+
+
+class SetDefaultRateLimitResponse(Shape, frozen=True, kw_only=True):
+    """Has no fields."""
 
 
 class SetAccountQuotaRequest(Shape, frozen=True, kw_only=True):
@@ -107,6 +148,8 @@ class SetAccountQuotaRequest(Shape, frozen=True, kw_only=True):
     keys_max: QuotaNumber | None = None
     aliases_max: QuotaNumber | None = None
     bytes_max: QuotaNumber | None = None
+    calls_per_second: RateLimit | None = None
+    """0 removes the account's own rate limit, so that the default applies."""
 
 
 class SetAccountQuotaResponse(AccountQuota, frozen=True, kw_only=True):

@@ -11,7 +11,7 @@ REVOKED_GRANTS_MAX: Final = 100
 
 class ListGrantsMadeByRequest(Shape, frozen=True, kw_only=True):
     access_key_id: AccessKeyIdText
-    """A long-term or temporary access key. It needn't exist any more."""
+    """A long-term or temporary access key, or a person's id. It needn't exist any more."""
     marker: Annotated[bytes, Length(1, 128)] | None = None
     """The previous response's `next_marker`."""
 
@@ -33,7 +33,8 @@ class ListGrantsMadeByResponse(Shape, frozen=True, kw_only=True):
     unknown: int
     """The number of examined grants that may have come from the access key, but don't record their whole origin."""
     is_known: bool
-    """Whether the region has the access key. It lacks a mistyped one, a deleted one and an expired session."""
+    """Whether the region has the access key or person. It lacks a mistyped id, an expired session and a deleted key,
+    except for the latest that operators have deactivated."""
     next_marker: bytes | None = None
 
 

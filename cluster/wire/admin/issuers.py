@@ -66,6 +66,9 @@ class DeregisterIssuerRequest(Shape, frozen=True, kw_only=True):
 class DeregisterIssuerResponse(Shape, frozen=True, kw_only=True):
     """The issuer is deregistered: its tokens can no longer assume roles."""
 
+    removed_bindings: tuple[str, ...] | None = None
+    """The names of its bindings, if it had any."""
+
 
 class ListIssuersRequest(Shape, frozen=True, kw_only=True):
     limit: Annotated[int, Range(1, 1000)] | None = None

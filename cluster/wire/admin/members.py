@@ -1,6 +1,6 @@
 """Operators' requests and responses for the region's members and its public address."""
 
-from typing import Annotated
+from typing import Annotated, override
 
 from keycluster.cluster.wire.admin.fields import AzText, NodeIdText, RoleText
 from keycluster.cluster.wire.constraints import Length
@@ -43,6 +43,7 @@ class IssueJoinTokenResponse(Shape, frozen=True, kw_only=True):
     """The join token, which is shown only once. It allows its holder to add one node within an hour."""
     expires: UnixSeconds
 
+    @override
     def __repr__(self) -> str:
         return f"IssueJoinTokenResponse(expires={self.expires})"
 
@@ -64,6 +65,9 @@ class RemoveNodeRequest(Shape, frozen=True, kw_only=True):
 
 class RemoveNodeResponse(Shape, frozen=True, kw_only=True):
     """The removal is recorded and continues in the background. NodeStatus shows when it is complete."""
+
+    theft: int | None = None
+    """The number of the theft that this call has declared."""
 
 
 class SetVotersRequest(Shape, frozen=True, kw_only=True):

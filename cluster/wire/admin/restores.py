@@ -35,6 +35,7 @@ class LostMaterial(Shape, frozen=True, kw_only=True):
     plaintext: Annotated[bytes, Length(1, 16_384)]
     created: Nanoseconds
     rotation: Annotated[str, OneOf("INITIAL", "AUTOMATIC", "ON_DEMAND")]
+    is_disabled: bool | None = None
 
 
 class LostKeyUse(Shape, frozen=True, kw_only=True):

@@ -102,7 +102,7 @@ class BackupStatus(Shape, frozen=True, kw_only=True):
     """The recovery key's id. Absent if the region has none."""
     recovery_key_created: UnixSeconds | None = None
     records_backups: bool
-    """Always true. Clients of release 0.6.0 read it."""
+    """Always true. Clients of release 0.7.0 require the field."""
     last_backup: UnixSeconds | None = None
     """The time of the state in the newest verified backup for this recovery key. Absent if there is none."""
     archive: ArchiveStatus | None = None
@@ -203,6 +203,31 @@ class NodeCondition(Shape, frozen=True, kw_only=True):
     """The median duration of the latest writes to the Raft log, or 0 if none is recent."""
 
 
+BUSIEST_SECONDS: Final = 300
+
+
+class CallRate(Shape, frozen=True, kw_only=True):
+    """The permitted uses of keys, by one owner of keys or one caller. Throttled ones are included."""
+
+    name: str
+    """An account's id, or a caller's ARN without the name of its session."""
+    calls_per_second: float
+    """In the last 5 to 10 seconds."""
+    calls: int
+    """In the last 5 minutes, as is `throttled`."""
+    throttled: int
+    """Counted only for owners."""
+    account_name: str | None = None
+    limit: int | None = None
+
+
+class BusiestAccounts(Shape, frozen=True, kw_only=True):
+    """The busiest in the whole region, in order of their present rates."""
+
+    owners: tuple[CallRate, ...]
+    callers: tuple[CallRate, ...]
+
+
 class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     region: str
     node_id: str
@@ -246,3 +271,4 @@ class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     seals: tuple[SealStatus, ...] = ()
     listeners: NodeListeners | None = None
     custody: CustodyStatus | None = None
+    busiest: BusiestAccounts | None = None

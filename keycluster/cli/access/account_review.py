@@ -7,7 +7,9 @@ import sys
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from msgspec.structs import replace
 
 from keycluster.cli.common.account_names import ACCOUNT_HELP, account_id_of
 from keycluster.cli.common.completeness import require_complete
@@ -16,12 +18,26 @@ from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.step_progress import step_progress
 from keycluster.cluster.wire.arn import resource_of
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.client.key_client import RegionOperations
-    from keycluster.review.findings import AccessReview, PrincipalKeys, Thresholds
-    from keycluster.review.snapshot import Snapshot
+lazy from keycluster import KeyClient
+lazy from keycluster.cli.access import region_review
+lazy from keycluster.client.key_client import RegionOperations
+lazy from keycluster.reports.csv_cells import csv_cell
+lazy from keycluster.reports.live_sessions import LiveSessions
+lazy from keycluster.reports.principal_names import resolve_principal
+lazy from keycluster.review.findings import (
+    CONDITIONAL_ROLE_TEXT,
+    CSV_COLUMNS,
+    KINDS,
+    SUSPENDED_TEXT,
+    AccessReview,
+    PrincipalKeys,
+    Thresholds,
+    counted_items,
+    csv_rows,
+    described,
+)
+lazy from keycluster.review.report import review_account
+lazy from keycluster.review.snapshot import Snapshot, read_snapshot
 
 DESCRIPTION: Final = (
     "Lists public, shared, unused and unrotated keys, old and unused access keys, open trust policies, and the keys "
@@ -67,10 +83,6 @@ def _days(text: str) -> int:
 
 
 def _review(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.review.findings import CSV_COLUMNS, Thresholds, csv_rows
-    from keycluster.review.report import review_account
-    from keycluster.review.snapshot import read_snapshot
-
     if options.csv and output.json:
         raise CommandFailed("give either --csv or --json", status=2)
     if options.all_accounts and options.principal is not None:
@@ -94,13 +106,10 @@ def _review(options: argparse.Namespace, output: Output) -> None:
     else:
         lines = () if output.json else _lines(review, with_keys=options.principal is not None)
         output.result(review, lines=list(map(printable, lines)))
-    require_complete(review.omissions)
+    require_complete(review.left_out)
 
 
 def _review_all(options: argparse.Namespace, output: Output, thresholds: Thresholds) -> None:
-    from keycluster.cli.access import region_review
-    from keycluster.review.report import review_account
-
     async def review(client: KeyClient) -> list[region_review.ReviewedAccount]:
         trust = await _trusted(client, options.trust)
         analyse = partial(review_account, thresholds=thresholds, progress=lambda _: None, trust=trust)
@@ -117,8 +126,6 @@ def _review_all(options: argparse.Namespace, output: Output, thresholds: Thresho
 
 
 def _write_csv(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    from keycluster.reports.csv_cells import csv_cell
-
     writer = csv.writer(sys.stdout, lineterminator="\n")
     writer.writerow(columns)
     writer.writerows(map(csv_cell, row) for row in rows)
@@ -139,33 +146,28 @@ async def _trusted(client: KeyClient, names: Sequence[str]) -> list[str]:
 
 async def _select(review: AccessReview, options: argparse.Namespace, own: KeyClient) -> AccessReview:
     """Keeps the principals that --principal stands for. Raises ValidationException if it names none."""
-    from msgspec.structs import replace
-
-    from keycluster.reports.live_sessions import LiveSessions
-    from keycluster.reports.principal_names import resolve_principal
-
     client, name = await _reader(own, options.account), options.principal
     [root] = (each.principal for each in review.principals if each.type == "root")
     entries = [each.principal for each in review.principals]
     selection = await resolve_principal(client, name, entries, await LiveSessions.load(client, root))
     principals = tuple(each for each in review.principals if each.principal in selection.entries)
-    left_out, omissions = (*review.left_out, *selection.left_out), (*review.omissions, *selection.left_out)
-    return replace(review, principals=principals, left_out=left_out, omissions=omissions)
+    return replace(review, principals=principals, left_out=(*review.left_out, *selection.left_out))
 
 
 def _lines(review: AccessReview, *, with_keys: bool) -> Iterator[str]:
-    from keycluster.review.findings import KINDS
-
     yield f"account {review.account} in {review.region}, {when(review.time)}: {review.key_count:,} keys reviewed"
+    if review.is_suspended:
+        yield SUSPENDED_TEXT
     yield from (f"NOT CHECKED: {text}" for text in review.left_out)
     if review.trusted_findings:
         yield f"{review.trusted_findings:,} findings for trusted principals are left out"
     for kind, title in KINDS.items():
         found = [finding for finding in review.findings if finding.kind == kind]
-        yield from ("", f"{title}: {len({finding.subject for finding in found}):,}")
+        yield from ("", f"{title}: {len(counted_items(found, kind)):,}")
         yield from (f"  {_name(review, finding.subject)}: {finding.detail}" for finding in found[:SHOWN_MAX])
         yield from _more(len(found))
-    yield from ("", "Keys that each principal can use" + ("" if with_keys else " (--principal lists them)") + ":")
+    verb = "could use if the account were resumed" if review.is_suspended else "can use"
+    yield from ("", f"Keys that each principal {verb}" + ("" if with_keys else " (--principal lists them)") + ":")
     for each in review.principals[: None if with_keys else SHOWN_MAX]:
         yield f"  {each.principal}: {each.count:,}"
         yield from _keys(review, each) if with_keys else ()
@@ -178,14 +180,16 @@ def _more(count: int) -> list[str]:
 
 
 def _keys(review: AccessReview, principal: PrincipalKeys) -> Iterator[str]:
-    from keycluster.review.findings import described
-
-    yield from (f"    can assume {role}" for role in principal.roles)
+    for role in principal.roles:
+        is_conditional = role in principal.conditional_roles
+        yield f"    may assume {role}, {CONDITIONAL_ROLE_TEXT}" if is_conditional else f"    can assume {role}"
     for group in principal.groups:
         yield f"    {'through a role: ' if group.is_indirect else ''}{described(group)}"
         if group.is_inverted:
             yield f"      all keys{' except' if group.keys else ''}"
         yield from (f"      {_name(review, key)}" for key in group.keys)
+    for key, count in (principal.grants or {}).items():
+        yield f"    {count:,} grant{'s' * (count > 1)} on {_name(review, key)}, which `keycluster grant list` shows"
 
 
 def _name(review: AccessReview, arn: str) -> str:

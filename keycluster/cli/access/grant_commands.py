@@ -2,7 +2,7 @@
 
 import argparse
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import keycluster
 from keycluster.cli.common.arguments import context_of
@@ -13,13 +13,15 @@ from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.policy_documents import whole_arn
 from keycluster.cli.common.step_progress import step_progress
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+lazy from keycluster import KeyClient
+lazy from keycluster.reports.kept_settings import check_named_grant
+lazy from keycluster.reports.leaked_grants import find_grants, revoke_grants
+lazy from keycluster.reports.text_search import exact_first, grant_text, matcher
 
 GRANTS_PER_PAGE: Final = 100
 MADE_BY: Final = (
-    "the grants that this access key or its sessions made in any account, and those made through them (for operators)"
+    "the grants that this access key, its sessions or the person with this id made in any account, and those made "
+    "through them (for operators)"
 )
 WHO: Final = "an ARN, or its resource part, such as user/alice, role/backup or service/objects"
 
@@ -78,8 +80,6 @@ def _create(options: argparse.Namespace, output: Output) -> None:
     constraints = keycluster.GrantConstraints(encryption_context_equals=exact, encryption_context_subset=subset)
 
     async def act(client: KeyClient, key: str) -> Any:
-        from keycluster.reports.kept_settings import check_named_grant
-
         retired_by, grantee = options.retired_by, await whole_arn(client, options.who)
         await check_named_grant(client, key, grantee, options.name, constraints)
         return await client.create_grant(
@@ -103,8 +103,6 @@ def check_target(options: argparse.Namespace) -> None:
 
 
 def _made_by(options: argparse.Namespace, output: Output, *, revokes: bool) -> None:
-    from keycluster.reports.leaked_grants import find_grants, revoke_grants
-
     with bulk_change() as change, step_progress(is_quiet=output.json) as progress:
         act = partial(revoke_grants, change=change) if revokes else find_grants
         found = with_client(options, lambda client: act(client, options.made_by, progress))
@@ -129,13 +127,12 @@ def _list(options: argparse.Namespace, output: Output) -> None:
             raise CommandFailed("--search needs KEY", status=2)
         _made_by(options, output, revokes=False)
         return
-    from keycluster.reports.text_search import grant_text, matcher
-
     is_match = matcher(options.search or "")
 
     async def act(client: KeyClient, key: str) -> list[Any]:
         pages = client.paginate(client.list_grants, key_id=key, limit=GRANTS_PER_PAGE)
-        return [grant async for page in pages for grant in page.grants if is_match(grant_text(grant))]
+        found = [grant async for page in pages for grant in page.grants if is_match(grant_text(grant))]
+        return exact_first(found, options.search or "", grant_text)
 
     grants, _ = with_key(options, act)
     rows = [

@@ -4,7 +4,10 @@ import argparse
 from typing import Final
 
 from keycluster.cli.access import (
+    iam_allow_certificates,
+    iam_certificates,
     iam_credentials,
+    iam_crl_import,
     iam_groups,
     iam_identities,
     iam_issuers,
@@ -17,7 +20,7 @@ from keycluster.cli.access import (
 )
 from keycluster.cli.common.connection import region_command
 from keycluster.cli.common.new_credentials import add_file_options
-from keycluster.cli.common.nouns import SUMMARIES
+from keycluster.cli.common.nouns import SUMMARIES, add_group
 from keycluster.cli.common.traits import Traits
 
 DESCRIPTION: Final = (
@@ -30,10 +33,10 @@ REVOKE_DESCRIPTION: Final = (
 
 
 def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser("iam", help=SUMMARIES["iam"], description=DESCRIPTION)
-    group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    group = add_group(commands, "iam", SUMMARIES["iam"], description=DESCRIPTION)
     iam_identities.add_users(_group(group, "user", "manage IAM users"))
-    iam_identities.add_roles(_group(group, "role", "manage IAM roles"))
+    iam_identities.add_roles(roles := _group(group, "role", "manage IAM roles"))
+    iam_allow_certificates.add_to(roles)
     iam_groups.add_to(_group(group, "group", "manage groups of users"))
     iam_policies.add_to(_group(group, "policy", "manage the inline policies of users, roles and groups"))
     iam_managed_policies.add_to(_group(group, "managed-policy", "manage policies that can be shared and have versions"))
@@ -41,6 +44,10 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     _add_sessions(_group(group, "session", "list and revoke temporary credentials"))
     iam_issuers.add_commands(_group(group, "issuer", "manage the issuers of identity tokens (operators only)"))
     iam_providers.add_commands(_group(group, "oidc-provider", "manage the audiences that the account accepts"))
+    iam_certificates.add_anchors(_group(group, "trust-anchor", "manage the CAs whose certificates may log in"))
+    iam_certificates.add_profiles(_group(group, "certificate-profile", "manage the lists of roles for certificates"))
+    iam_crl_import.add_to(crls := _group(group, "crl", "manage certificate revocation lists"))
+    iam_certificates.add_crls(crls)
     region_command(group, "whoami", "show the caller's ARN", iam_credentials.whoami)
     iam_temporary.add_to(group)
     iam_simulate.add_to(group)
@@ -49,8 +56,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 def _group(
     commands: argparse._SubParsersAction[argparse.ArgumentParser], name: str, help_text: str
 ) -> argparse._SubParsersAction[argparse.ArgumentParser]:
-    parser = commands.add_parser(name, help=help_text, description=help_text)
-    return parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    return add_group(commands, name, help_text, description=help_text)
 
 
 def _add_access_keys(keys: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:

@@ -1,16 +1,14 @@
 """`keycluster iam access-key …` and `iam whoami`."""
 
 import argparse
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from keycluster.cli.access.iam_holders import OptionalLists
 from keycluster.cli.access.iam_identities import user_access_keys
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.new_credentials import NewCredentials, hand_over
 from keycluster.cli.common.output import Output, when
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+lazy from keycluster import KeyClient
 
 
 def whoami(options: argparse.Namespace, output: Output) -> None:

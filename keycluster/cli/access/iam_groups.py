@@ -1,16 +1,14 @@
 """`keycluster iam group …`: manages groups, whose policies apply to all their users."""
 
 import argparse
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from keycluster.cli.access.iam_holders import Holder, OptionalLists, all_pages, departure
 from keycluster.cli.common.completeness import bulk_change
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.reports.bulk_change import Step
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+lazy from keycluster import KeyClient
 
 
 def add_to(groups: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:

@@ -4,17 +4,15 @@ import argparse
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 
 import keycluster
 from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.policy_documents import whose_account
 from keycluster.reports.bulk_change import Step, step
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.schema.iam.aws_policies import ALLOWS_NOTHING, aws_policy_document, is_aws_policy
 
 KINDS: Final = ("user", "role", "group")
 POLICY: Final = "a managed policy's name or ARN, or aws/NAME for one of AWS's, such as aws/ReadOnlyAccess"
@@ -31,6 +29,7 @@ class Holder(NamedTuple):
     kind: str
     name: str
 
+    @override
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
 
@@ -106,8 +105,6 @@ class OptionalLists:
 
 def warn_if_empty(arn: str) -> None:
     """Prints a warning for one of AWS's managed policies that isn't built in."""
-    from keycluster.cluster.schema.iam.aws_policies import ALLOWS_NOTHING, aws_policy_document, is_aws_policy
-
     if is_aws_policy(arn) and aws_policy_document(arn) == ALLOWS_NOTHING:
         print(f"warning: {printable(arn)} allows nothing here; see `managed-policy list --aws`", file=sys.stderr)
 

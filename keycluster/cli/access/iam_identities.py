@@ -4,7 +4,7 @@ import argparse
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keycluster.cli.access.iam_holders import POLICY, Holder, OptionalLists, all_pages, departure, with_policy
 from keycluster.cli.access.iam_tags import add_tag_commands, add_tag_option, tag_lines, tags_of
@@ -21,10 +21,8 @@ from keycluster.cli.common.policy_documents import (
     whose_account,
 )
 from keycluster.reports.bulk_change import Step, step
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-
+lazy from keycluster import KeyClient
+lazy from keycluster.client.errors import DeleteConflictException
 
 HOUR_S = 3_600
 ROLE_DESCRIPTION: Final = (
@@ -306,8 +304,6 @@ def update_role(options: argparse.Namespace, output: Output) -> None:
 
 def delete_role(options: argparse.Namespace, output: Output) -> None:
     async def act(client: KeyClient) -> None:
-        from keycluster.client.errors import DeleteConflictException
-
         role, remove = Holder("role", options.name), client.iam.remove_role_from_instance_profile
         await change.run(await role.policy_removals(client) if options.all else [], then=f"delete {role}")
         try:

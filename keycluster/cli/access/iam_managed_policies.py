@@ -2,7 +2,7 @@
 
 import argparse
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keycluster.cli.access.iam_holders import (
     KINDS,
@@ -22,10 +22,7 @@ from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.policy_documents import warn_of_unknown_keys
 from keycluster.reports.bulk_change import Step, step
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-
+lazy from keycluster import KeyClient
 
 UPDATE_DESCRIPTION: Final = (
     "Adds a version to a managed policy and puts it into effect. A policy keeps up to five versions, and `set-default` "

@@ -2,15 +2,12 @@
 
 import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from keycluster.cli.access.iam_holders import add_holder_options, holder_of
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.policy_documents import allowing, read_document, warn_of_unknown_keys
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+lazy from keycluster import KeyClient
 
 
 def add_to(policies: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:

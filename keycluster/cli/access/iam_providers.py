@@ -2,18 +2,16 @@
 
 import argparse
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Unpack
+from typing import Any, Final, Unpack
 
 from keycluster.cli.common.arguments import pair
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import Output, printable, when
 from keycluster.cli.common.policy_documents import whose_account
 from keycluster.cli.common.traits import Traits
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.client.iam import IamOperations
-
+lazy from keycluster import KeyClient
+lazy from keycluster.client.iam import IamOperations
+lazy from keycluster.cluster.wire.iam import Tag
 
 CREATE_DESCRIPTION: Final = (
     "Sets the audiences that this account accepts from an issuer, in place of those that the operator registered. "
@@ -122,8 +120,6 @@ def _call[T](
 
 
 def _tags(texts: list[str]) -> list[Any]:
-    from keycluster.cluster.wire.iam import Tag  # Slow to import, and `--help` needs none.
-
     return [Tag(key=key, value=value) for key, value in map(pair, texts)]
 
 

@@ -1,14 +1,11 @@
 """`keycluster iam session …`: lists and revokes the account's sessions."""
 
 import argparse
-from typing import TYPE_CHECKING
 
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import Output, when
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.access import RoleSession
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.wire.access import RoleSession
 
 
 def list_sessions(options: argparse.Namespace, output: Output) -> None:

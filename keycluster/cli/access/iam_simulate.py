@@ -2,21 +2,20 @@
 
 import argparse
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import keycluster
 from keycluster.cli.access.iam_temporary import add_session_options, policy_arns, session_policy
 from keycluster.cli.common.arguments import context_of, pair
 from keycluster.cli.common.connection import region_command, with_client
-from keycluster.cli.common.output import Output
+from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.text_files import read_text_file
 from keycluster.cluster.wire.arn import Arn, resource_of
-
-if TYPE_CHECKING:
-    from keycluster import ConditionKeyValues, KeyClient
-    from keycluster.cluster.wire.access import SimulateAccessResponse, Statement
+lazy from keycluster import ConditionKeyValues, KeyClient
+lazy from keycluster.cluster.wire.access import SimulateAccessResponse, Statement
 
 DESCRIPTION: Final = (
     "Evaluates whether a principal may perform an action, without performing it. Shows the statement or grant that "
@@ -24,6 +23,7 @@ DESCRIPTION: Final = (
 )
 NOT_ALLOWED: Final = 1
 FROM_FILE: Final = "token:"
+CERTIFICATE_FILE: Final = "certificate:"
 TOKEN_BYTES_MAX: Final = 65_536
 POLICIES: Final = {
     "key policy": "the key policy",
@@ -42,7 +42,8 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "who",
         metavar="WHO",
         help="the principal: an ARN, or its resource part, such as user/alice or role/backup; the access key id of a "
-        "session; or token:FILE for the bearer of an identity token",
+        "session; token:FILE for the bearer of an identity token; or certificate:FILE for a machine's login, with its "
+        "certificate and intermediates in PEM",
     )
     simulate.add_argument("action", metavar="ACTION", help="the action, such as kms:Decrypt")
     simulate.add_argument(
@@ -71,11 +72,12 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def _simulate(options: argparse.Namespace, output: Output) -> int:
-    token, policy = _token(options.who), session_policy(options)
+    token, certificate, policy = _token(options.who), _certificate(options.who), session_policy(options)
 
     async def act(client: KeyClient) -> SimulateAccessResponse:
         return await client.simulate_access(
-            principal=options.who if token is None else None,
+            principal=options.who if token is None and certificate is None else None,
+            certificate=certificate,
             web_identity_token=token,
             action_name=options.action,
             resource=options.resource,
@@ -98,6 +100,17 @@ def _token(who: str) -> str | None:
     return read_text_file(Path(who.removeprefix(FROM_FILE)), "an identity token", bytes_max=TOKEN_BYTES_MAX).strip()
 
 
+def _certificate(who: str) -> str | None:
+    """Returns only the certificates, because the file may have the private key too."""
+    if not who.startswith(CERTIFICATE_FILE):
+        return None
+    path = Path(who.removeprefix(CERTIFICATE_FILE))
+    text = read_text_file(path, "a certificate", bytes_max=TOKEN_BYTES_MAX)
+    if not (blocks := re.findall(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----", text)):
+        raise CommandFailed(f"{path} has no certificate in PEM")
+    return "\n".join(blocks)
+
+
 def _conditions(texts: list[str]) -> list[ConditionKeyValues] | None:
     """Parses --condition options. A repeated name becomes a multivalued condition key."""
     found: dict[str, list[str]] = {}
@@ -109,7 +122,7 @@ def _conditions(texts: list[str]) -> list[ConditionKeyValues] | None:
 def _explained(answer: SimulateAccessResponse, action: str) -> Iterator[str]:
     yield f"{'allowed' if answer.allowed else 'not allowed'}: {answer.reason}"
     if answer.denied_action is not None:
-        yield f"  session tags need {answer.denied_action}"
+        yield f"  {'session tags need' if 'Tag' in answer.denied_action else 'it also needs'} {answer.denied_action}"
     if answer.statement is not None:
         yield f"  decided by {_place(answer.statement)}"
     if answer.grant_id is not None:
@@ -139,6 +152,12 @@ def _whose(answer: SimulateAccessResponse) -> str:
 
 def _missing(answer: SimulateAccessResponse, action: str) -> dict[str, Any]:
     """Builds the policy statement that would allow the denied request."""
+    if ":trust-anchor/" in answer.principal:
+        service, actions = "rolesanywhere.amazonaws.com", ["sts:AssumeRole", "sts:TagSession", "sts:SetSourceIdentity"]
+        # A statement without such a test would admit every certificate of the CA.
+        named = {"aws:PrincipalTag/x509Subject/CN": "THE CERTIFICATE'S COMMON NAME"}
+        tests = {"ArnEquals": {"aws:SourceArn": answer.principal}, "StringEquals": named}
+        return {"Effect": "Allow", "Principal": {"Service": service}, "Action": actions, "Condition": tests}
     if answer.subject is not None:
         of_token = {"StringEquals": {f"{answer.principal.partition('/')[2]}:sub": answer.subject}}
         issuer = {"Federated": answer.principal}

@@ -3,15 +3,13 @@
 import argparse
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from keycluster.cli.common.arguments import pair
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import Output
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.iam import Tag
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.wire.iam import Tag
 
 Call = Callable[["KeyClient", str, str, dict[str, Any]], Awaitable[Any]]
 """Calls `tag` or `untag`, the third argument, on the thing with a name, the second, with more keyword arguments."""
@@ -32,8 +30,6 @@ def add_tag_commands(commands: argparse._SubParsersAction[argparse.ArgumentParse
 
 def tags_of(texts: list[str]) -> list[Tag] | None:
     """Parses KEY=VALUE arguments. Returns None if there are none. Raises CommandFailed."""
-    from keycluster.cluster.wire.iam import Tag
-
     return [Tag(key=key, value=value) for key, value in map(pair, texts)] or None
 
 

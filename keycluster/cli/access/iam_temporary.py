@@ -2,7 +2,7 @@
 
 import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keycluster.cli.common.arguments import pair
 from keycluster.cli.common.connection import region_command, with_client
@@ -10,9 +10,8 @@ from keycluster.cli.common.new_credentials import NewCredentials, add_file_optio
 from keycluster.cli.common.output import Output
 from keycluster.cli.common.policy_documents import read_document, whole_arn
 from keycluster.cluster.wire.arn import account_of
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.wire import sts
 
 MINUTE_S: Final = 60
 DESCRIPTION: Final = (
@@ -90,8 +89,6 @@ async def policy_arns(client: KeyClient, options: argparse.Namespace) -> list[st
 
 
 def assume_role(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cluster.wire import sts
-
     policy = session_policy(options)
 
     async def act(client: KeyClient) -> Any:
@@ -109,17 +106,7 @@ def assume_role(options: argparse.Namespace, output: Output) -> None:
 
     def create() -> NewCredentials:
         answer = with_client(options, act)
-        given = answer.credentials
-        return NewCredentials(
-            answer,
-            given.access_key_id,
-            given.secret_access_key,
-            session_token=given.session_token,
-            expires=given.expiration,
-            account=account_of(answer.assumed_role_user.arn),
-            revoke=lambda client: client.revoke_role_sessions(access_key_id=given.access_key_id),
-            revoke_command=f"iam session revoke {given.access_key_id}",
-        )
+        return _temporary(answer, account=account_of(answer.assumed_role_user.arn))
 
     hand_over(options, output, create)
 
@@ -128,15 +115,20 @@ def get_session_token(options: argparse.Namespace, output: Output) -> None:
     def create() -> NewCredentials:
         seconds = options.minutes * MINUTE_S
         answer = with_client(options, lambda client: client.sts.get_session_token(duration_seconds=seconds))
-        given = answer.credentials
-        return NewCredentials(
-            answer,
-            given.access_key_id,
-            given.secret_access_key,
-            session_token=given.session_token,
-            expires=given.expiration,
-            revoke=lambda client: client.revoke_role_sessions(access_key_id=given.access_key_id),
-            revoke_command=f"iam session revoke {given.access_key_id}",
-        )
+        return _temporary(answer)
 
     hand_over(options, output, create)
+
+
+def _temporary(answer: sts.AssumeRoleResponse | sts.GetSessionTokenResponse, *, account: str = "") -> NewCredentials:
+    given = answer.credentials
+    return NewCredentials(
+        answer,
+        given.access_key_id,
+        given.secret_access_key,
+        session_token=given.session_token,
+        expires=given.expiration,
+        account=account,
+        revoke=lambda client: client.revoke_role_sessions(access_key_id=given.access_key_id),
+        revoke_command=f"iam session revoke {given.access_key_id}",
+    )

@@ -1,23 +1,19 @@
 """`keycluster account organisation …`: groups accounts, so that policies can test `aws:PrincipalOrgID`."""
 
 import argparse
-from typing import TYPE_CHECKING
 
 from keycluster.cli.common.account_names import ACCOUNT_HELP, account_id_of
 from keycluster.cli.common.connection import region_command, with_client
-from keycluster.cli.common.listings import all_organisation_accounts
-from keycluster.cli.common.nouns import noun
+from keycluster.cli.common.nouns import add_group, noun
 from keycluster.cli.common.output import Output, when
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+from keycluster.reports.listings import all_organisation_accounts
+lazy from keycluster import KeyClient
+lazy from keycluster.reports.kept_settings import kept
 
 
 def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    organisations = (
-        noun(commands, "account")
-        .add_parser("organisation", help="group accounts for policies with aws:PrincipalOrgID")
-        .add_subparsers(title="commands", metavar="COMMAND", required=True)
+    organisations = add_group(
+        noun(commands, "account"), "organisation", "group accounts for policies with aws:PrincipalOrgID"
     )
     add = region_command(organisations, "add", "add an account to an organisation (operators only)", _add, custody=True)
     add.add_argument("organisation", metavar="ORGANISATION", help="the id that policies use, such as o-a1b2c3d4e5")
@@ -40,8 +36,6 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def _add(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.reports.kept_settings import kept
-
     organisation = options.organisation
 
     async def act(client: KeyClient) -> tuple[str, str]:

@@ -1,5 +1,6 @@
 """`keycluster account review --all-accounts`."""
 
+import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
@@ -8,7 +9,16 @@ import anyio
 from keycluster import KeyClient, errors
 from keycluster.cluster.wire.admin import AccountEntry
 from keycluster.cluster.wire.shape import Shape
-from keycluster.review.findings import CSV_COLUMNS, KINDS, AccessReview, csv_rows
+from keycluster.review.findings import (
+    CSV_COLUMNS,
+    KINDS,
+    NOT_COVERED,
+    OF_GUARDRAIL,
+    OF_OTHER_REGIONS,
+    AccessReview,
+    counted_items,
+    csv_rows,
+)
 from keycluster.review.snapshot import Progress, Snapshot, read_snapshot
 
 AT_ONCE: Final = 8
@@ -24,7 +34,7 @@ class ReviewedAccount(Shape, frozen=True, kw_only=True):
 
     @property
     def omissions(self) -> tuple[str, ...]:
-        return (self.failure or "",) if self.review is None else self.review.omissions
+        return (self.failure or "",) if self.review is None else self.review.left_out
 
     @property
     def title(self) -> str:
@@ -78,10 +88,12 @@ def region_lines(reviewed: Sequence[ReviewedAccount], shown_max: int) -> Iterato
         yield f"{hidden:,} findings for trusted principals are left out"
     for kind, title in KINDS.items():
         found = [(one, finding) for one, review in done for finding in review.findings if finding.kind == kind]
-        subjects, accounts = {finding.subject for _, finding in found}, {one.account for one, _ in found}
-        yield from ("", f"{title}: {len(subjects):,}" + (f" in {len(accounts):,} accounts" if found else ""))
+        items, accounts = counted_items((finding for _, finding in found), kind), {one.account for one, _ in found}
+        yield from ("", f"{title}: {len(items):,}" + (f" in {len(accounts):,} accounts" if found else ""))
         lines = [f"  {one.title}: {finding.subject.split(':', 5)[-1]}: {finding.detail}" for one, finding in found]
         yield from _first(lines, shown_max)
+    further = (text for text in (OF_OTHER_REGIONS, OF_GUARDRAIL) if any(text in one.not_covered for _, one in done))
+    yield from ("", *textwrap.wrap(f"Never listed: {'; '.join((*further, NOT_COVERED))}.", 100))
 
 
 def _first(lines: Sequence[str], most: int) -> Iterator[str]:

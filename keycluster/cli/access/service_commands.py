@@ -1,17 +1,16 @@
 """`keycluster service …`: manages services that use keys on behalf of other accounts, as AWS services do."""
 
 import argparse
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from keycluster.cli.common.account_names import account_id_of
 from keycluster.cli.common.connection import region_command, with_client
-from keycluster.cli.common.listings import all_services
 from keycluster.cli.common.new_credentials import NewCredentials, add_file_options, hand_over
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+from keycluster.reports.listings import all_services
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.schema.iam.services import linked_role, managed_alias, principal_of
 
 
 def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -66,8 +65,6 @@ def _list(options: argparse.Namespace, output: Output) -> None:
 
 
 def _allow(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cluster.schema.iam.services import managed_alias, principal_of
-
     principal = principal_of(options.name)
     answer = with_client(options, lambda client: client.iam.create_service_linked_role(aws_service_name=principal))
     arn = "" if answer.role is None else answer.role.arn
@@ -75,8 +72,6 @@ def _allow(options: argparse.Namespace, output: Output) -> None:
 
 
 def _remove(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cluster.schema.iam.services import linked_role, managed_alias
-
     role = linked_role(options.name)
     with_client(options, lambda client: client.iam.delete_service_linked_role(role_name=role))
     output.result(

@@ -2,19 +2,19 @@
 
 import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keycluster.cli.common.connection import region_command, with_client
-from keycluster.cli.common.nouns import noun
+from keycluster.cli.common.nouns import add_group, noun
 from keycluster.cli.common.output import Output
 from keycluster.cli.common.policy_documents import read_document, warn_of_unknown_keys
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.authorisation.guardrail import as_identity_policy
 
 SET: Final = (
     "Replaces the region's guardrail: a policy of Deny statements that applies to every account's calls, its root's "
-    "too, but never to operators' commands. This affects custody."
+    "too, but never to operators' commands. This affects custody. --dry-run shows the changes, and whose access would "
+    "end."
 )
 RESET: Final = (
     "Gives a key in any account the default policy, so that the account's root and IAM policies decide its use again. "
@@ -23,11 +23,7 @@ RESET: Final = (
 
 
 def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    guardrail = (
-        noun(commands, "account")
-        .add_parser("guardrail", help="forbid actions in all accounts")
-        .add_subparsers(title="commands", metavar="COMMAND", required=True)
-    )
+    guardrail = add_group(noun(commands, "account"), "guardrail", "forbid actions in all accounts")
     region_command(guardrail, "show", "print the region's guardrail (operators only)", _show)
     put = region_command(
         guardrail,
@@ -39,7 +35,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         destructive=True,
         examples=["guardrail.json"],
     )
-    put.add_argument("policy", type=Path, metavar="FILE", help="a JSON policy of Deny statements, without principals")
+    put.add_argument("policy", type=Path, metavar="FILE", help="a JSON policy of Deny statements")
     region_command(
         guardrail, "remove", "remove the region's guardrail (operators only)", _remove, custody=True, destructive=True
     )
@@ -65,7 +61,7 @@ def _set(options: argparse.Namespace, output: Output) -> None:
 
     async def act(client: KeyClient) -> None:
         await client.set_guardrail(policy=text)
-        await warn_of_unknown_keys(client, text, "IDENTITY")
+        await warn_of_unknown_keys(client, as_identity_policy(text), "IDENTITY")
 
     with_client(options, act)
     output.result({"Policy": text}, lines=["the guardrail applies to all accounts; this is a custody change"])

@@ -3,16 +3,15 @@
 import argparse
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.new_credentials import NewCredentials, hand_over
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.policy_documents import read_document, trusting_tokens
-
-if TYPE_CHECKING:
-    from keycluster.cluster.wire.admin import CreateAccountResponse
+from keycluster.cluster.wire.account_names import is_account_name
+lazy from keycluster.cluster.wire.admin import CreateAccountResponse
 
 CREATE: Final = (
     "Opens an account with its first administrator: a root access key, or a role. Repeating the command changes "
@@ -63,11 +62,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def _account_name(text: str) -> str:
-    import re
-
-    from keycluster.cluster.wire.admin import ACCOUNT_NAME
-
-    if not re.fullmatch(ACCOUNT_NAME, text) or text.replace("-", "").isdigit():
+    if not is_account_name(text):
         raise argparse.ArgumentTypeError(f"expected {NAME}, which isn't a number, not {text[:70]!r}")
     return text
 
@@ -137,7 +132,7 @@ def _report(made: CreateAccountResponse, output: Output) -> None:
     account = f"account {made.name} ({made.account})"
     lines = [f"created {account}" if made.is_new else f"{account} exists: nothing was changed"]
     if made.creator and made.created:
-        lines.append(f"access key {made.creator} created it at {when(made.created)}")
+        lines.append(f"{made.creator} created it at {when(made.created)}")
     output.result(made, lines=lines + ([f"its administrator is {made.role_arn}"] if made.role_arn else []))
 
 

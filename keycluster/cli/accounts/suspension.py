@@ -3,20 +3,21 @@
 import argparse
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keycluster.cli.common.account_names import ACCOUNT_HELP, account_of
 from keycluster.cli.common.arguments import whole_number
 from keycluster.cli.common.completeness import bulk_change
-from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
-from keycluster.cli.common.listings import all_access_keys, all_accounts
+from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.own_scope import own_key_id
 from keycluster.reports.bulk_change import step
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import AccessKeyEntry, AccountEntry
+from keycluster.reports.listings import all_access_keys, all_accounts, all_people
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.schema.iam.people import PERSON_PREFIX
+lazy from keycluster.cluster.wire.admin import RESUMED_ACCOUNTS_MAX, AccessKeyEntry, AccountEntry
+lazy from keycluster.reports.impacts.accounts import label, related_keys
 
 SUSPEND: Final = (
     "Stops all calls of the accounts' users, roles and roots, and all use of their keys in this region, whatever the "
@@ -43,8 +44,9 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     suspend.add_argument("accounts", nargs="*", metavar="ACCOUNT", help=ACCOUNT_HELP)
     suspend.add_argument(
         "--created-by",
-        metavar="ACCESS_KEY_ID",
-        help="after a theft: permanently deactivate this access key, and suspend all accounts that it has created",
+        metavar="ID",
+        help="after a theft: suspend all accounts that this access key or revoked person has created, and permanently "
+        "deactivate the access key",
     )
     resume = region_command(
         accounts,
@@ -82,24 +84,32 @@ async def _named(client: KeyClient, texts: Iterable[str]) -> list[AccountEntry]:
 
 
 async def stolen_key(client: KeyClient, options: argparse.Namespace) -> AccessKeyEntry | None:
-    """Returns the access key that --created-by names, if it is given."""
+    """Returns the access key that --created-by names. Returns None if it names a person, or isn't given."""
     if bool(options.accounts) == (options.created_by is not None):
         raise CommandFailed("give either accounts, or --created-by", status=2)
     if options.created_by is None:
+        return None
+    if options.created_by.startswith(PERSON_PREFIX):
+        await _check_revoked(client, options.created_by)
         return None
     key = next((each for each in await all_access_keys(client) if each.access_key_id == options.created_by), None)
     if key is None:
         raise CommandFailed(f"the region has no access key {options.created_by}")
     if not key.operator:
         raise CommandFailed(f"{key.access_key_id} isn't an operator's access key, so it has created no account")
-    if key.access_key_id == _own_key(options):
+    if key.access_key_id == own_key_id(client):
         hint = "use another access key, with the scope daily or all"
         raise CommandFailed("--created-by would deactivate this command's own access key", hint=hint)
     return key
 
 
-def _own_key(options: argparse.Namespace) -> str:
-    return read_region(endpoints_file(options), options.region).credentials.access_key_id
+async def _check_revoked(client: KeyClient, person_id: str) -> None:
+    person = next((each for each in await all_people(client) if each.person == person_id), None)
+    if person is None:
+        raise CommandFailed(f"the region has no person {person_id}", hint="see `keycluster operator list`")
+    if person.revoked is None:
+        hint = f"first run `keycluster operator revoke {person_id}`"
+        raise CommandFailed(f"{person_id} can still sign on, and create further accounts", hint=hint)
 
 
 async def to_suspend(client: KeyClient, options: argparse.Namespace) -> list[AccountEntry]:
@@ -109,20 +119,21 @@ async def to_suspend(client: KeyClient, options: argparse.Namespace) -> list[Acc
 
 
 def _suspend(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.reports.impacts.accounts import label, related_keys
-
     suspended: list[dict[str, Any]] = []
+    deactivated = None
 
     def say(line: str) -> None:  # At once, because a later account's call may fail.
         if not output.json:
             print(line, flush=True)
 
     async def act(client: KeyClient) -> None:
+        nonlocal deactivated
         if (key := await stolen_key(client, options)) is not None:
             if key.active:  # First, or its thief could create an account that the list lacks.
                 deactivate = partial(client.deactivate_access_key, access_key_id=key.access_key_id)
                 await change.run([step(f"deactivate {key.access_key_id}", deactivate)], then="suspend its accounts")
-            say(f"{key.access_key_id} is deactivated")
+            deactivated = key.access_key_id
+            say(f"{deactivated} is deactivated")
         entries = await to_suspend(client, options)
         await change.run([step(f"suspend account {label(entry)}", suspend, client, entry) for entry in entries])
 
@@ -135,14 +146,11 @@ def _suspend(options: argparse.Namespace, output: Output) -> None:
 
     with bulk_change() as change:
         with_client(options, act)
-    value = {"Accounts": suspended, "DeactivatedAccessKeyId": options.created_by}
+    value = {"Accounts": suspended, "DeactivatedAccessKeyId": deactivated}
     output.result(value, lines=[] if suspended else ["it has created no account"])
 
 
 def _resume(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cluster.wire.admin import RESUMED_ACCOUNTS_MAX
-    from keycluster.reports.impacts.accounts import label
-
     if len(options.accounts) > RESUMED_ACCOUNTS_MAX:
         raise CommandFailed(f"one command resumes at most {RESUMED_ACCOUNTS_MAX:,} accounts", status=2)
 
@@ -163,8 +171,6 @@ def _resume(options: argparse.Namespace, output: Output) -> None:
 
 
 def _close(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.reports.impacts.accounts import label
-
     async def act(client: KeyClient) -> None:
         entry = await account_of(client, options.account)
         closed = await client.close_account(account=entry.account, pending_window_in_days=options.days)

@@ -3,28 +3,33 @@
 import argparse
 import heapq
 import math
+import zlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from itertools import batched, islice
+from typing import Any, Final
 
+from msgspec import msgpack
 from msgspec.structs import asdict, replace
 
-from keycluster.cli.audit.accounts import Account, Failures, all_in_region, check_auditor, one_in_region
+from keycluster.cli.audit.re_encrypts import SeenReEncrypts, distinct_callers
 from keycluster.cli.audit.searches import Outcome, PrintRecord, check_key
+from keycluster.cli.common.audited_accounts import Account, Failures, all_in_region, check_auditor, one_in_region
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.progress import file_progress
 from keycluster.client import errors
 from keycluster.client.trail_search import ACCOUNTS_NAMED, EVENTS_PER_CALL, SearchResult, fetch_page, search_trail
 from keycluster.cluster.wire.trail import LookupEventsRequest, TrailEvent
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+from keycluster.trail.reading.search_warnings import note, omission, with_warnings
+lazy from keycluster import KeyClient
 
 EVENTS_WAITING_MAX: Final = 10_000
-"""A search of all accounts holds a page of each, and all those together have about this many events."""
+"""A search of all accounts holds a page of each, and these pages together have about this many events."""
+PACKED_FACTOR: Final = 10
+"""A long search takes pages this many times as large, and compresses their later events. For each page, the node
+lists and opens the account's files again, which costs more than ten events do."""
 
 Take = Callable[[TrailEvent], object]
 
@@ -38,7 +43,7 @@ def search_region(
     kept = None if limit is None else limit + (print_record is None)  # One more shows that there are more.
     count = math.inf if kept is None or options.oldest_first else kept
     events = deque[TrailEvent](maxlen=kept)
-    prints = print_record is not None and not request.group_by_caller
+    prints = print_record is not None and not (request.group_by_caller or options.by_key)
 
     def take(event: TrailEvent) -> None:
         if print_record is None or options.oldest_first:
@@ -83,15 +88,26 @@ async def _search_one(
 
 
 @dataclass(slots=True)
-class _Searched:
-    """One account's search."""
-
+class _AccountSearch:
     account: Account
     result: SearchResult = field(default_factory=SearchResult)
     events: deque[TrailEvent] = field(default_factory=deque)
-    """Those that were fetched, and wait for their turn."""
+    """The next events, which wait for their turn."""
+    packed: deque[bytes] = field(default_factory=deque)
+    """The other fetched events, in compressed batches."""
     bound: float | None = math.inf
-    """No event that is still to be fetched is later. None at the end."""
+    """The latest time that an unfetched event can have. None once the search has ended."""
+
+    def add(self, events: Sequence[TrailEvent], unpacked_max: int) -> None:
+        self.events += events[:unpacked_max]
+        batches = batched(events[unpacked_max:], unpacked_max, strict=False)
+        self.packed += (zlib.compress(msgpack.encode(batch), 1) for batch in batches)
+
+    def pop(self) -> TrailEvent:
+        event = self.events.popleft()
+        if self.packed and not self.events:
+            self.events += msgpack.decode(zlib.decompress(self.packed.popleft()), type=list[TrailEvent])
+        return event
 
 
 class _AllAccounts:
@@ -105,39 +121,43 @@ class _AllAccounts:
         self._failures = Failures()
 
     async def search(self, take: Take, count: float, *, prints: bool) -> SearchResult:
-        searches = [_Searched(account) for account in await all_in_region(self._client)]
+        searches = [_AccountSearch(account) for account in await all_in_region(self._client)]
         share = max(1, EVENTS_WAITING_MAX // max(1, len(searches)))
         with file_progress("accounts", len(searches), prints=prints) as show:
             for done, one in enumerate(searches):
                 show(done)
                 while not one.events and one.bound is not None:  # Totals have no events, so they end here.
-                    await self._fetch(one, min(share, count))
+                    await self._fetch(one, share, count)
                     if count < math.inf and not self._request.group_by_caller:
                         break  # The newest events may all be another account's.
             turns = [(-time, number) for number, one in enumerate(searches) if (time := _next_time(one)) is not None]
             heapq.heapify(turns)
+            seen = SeenReEncrypts()
             while turns and count > 0:
                 show(len(searches) - len(turns))
                 one = searches[number := heapq.heappop(turns)[1]]
                 if one.events:
-                    take(one.events.popleft())
-                    count -= 1
+                    if not seen.is_repeat(event := one.pop()):
+                        take(event)
+                        count -= 1
                 else:
-                    await self._fetch(one, min(max(share, EVENTS_WAITING_MAX // (len(turns) + 1)), count))
+                    await self._fetch(one, max(share, EVENTS_WAITING_MAX // (len(turns) + 1)), count)
                 if (time := _next_time(one)) is not None:
                     heapq.heappush(turns, (-time, number))
         return self._merged(searches)
 
-    async def _fetch(self, one: _Searched, count: float) -> None:
+    async def _fetch(self, one: _AccountSearch, share: int, count: float) -> None:
+        """`share` is the account's part of `EVENTS_WAITING_MAX`. The whole search still needs `count` events."""
+        size = share * PACKED_FACTOR if count > EVENTS_WAITING_MAX else share
         paging: dict[str, Any] = {
-            "max_results": int(min(EVENTS_PER_CALL, count)),
+            "max_results": int(min(EVENTS_PER_CALL, size, count)),
             "next_token": one.result.last.next_token,
         }
         failure = None
         try:
             if not self._failures.are_too_many:
                 page = await fetch_page(one.account.reader(self._client), asdict(self._request) | paging)
-                one.events += page.events
+                one.add(page.events, share)
                 one.result.add(replace(page, events=()))
                 one.bound = page.searched_until if page.next_token else None
                 self._failures.reset()
@@ -149,19 +169,19 @@ class _AllAccounts:
         one.bound = None
         self._failed.append(self._failures.add(one.account, failure))
 
-    def _merged(self, searches: list[_Searched]) -> SearchResult:
+    def _merged(self, searches: list[_AccountSearch]) -> SearchResult:
         result = SearchResult(end_time=self._request.end_time)
-        result.callers = [group for one in searches for group in one.result.callers]
+        result.callers = list(distinct_callers([one.result for one in searches]))
         result.unreadable_files = sum(one.result.unreadable_files for one in searches)
         lasts = [one.result.last for one in searches if one.result.last.accounts]
         doubts = [text for last in lasts[:1] for text in last.doubts if all(text in other.doubts for other in lasts)]
+        notes = (note(text) for last in lasts for text in last.notes)
+        warnings = dict.fromkeys((*notes, *map(omission, (*self._failed, *doubts, *_omissions(searches)))))
         unfinished = next((last.next_token for last in lasts if last.next_token), None)
         starts, ends = [last.trail_start for last in lasts], [last.complete_until for last in lasts]
         result.last = replace(
-            next((last for last in lasts if last.own_files_only), result.last),
-            accounts=_distinct(last.accounts for last in lasts),
-            notes=_distinct(last.notes for last in lasts),
-            omissions=_distinct((self._failed, doubts, _omissions(searches))),
+            with_warnings(next((last for last in lasts if last.own_files_only), result.last), warnings),
+            accounts=tuple(dict.fromkeys(account for last in lasts for account in last.accounts)),
             next_token=unfinished,
             trail_start=None if None in starts else min(filter(None, starts), default=None),
             complete_until=None if None in ends else min(filter(None, ends), default=None),
@@ -169,11 +189,11 @@ class _AllAccounts:
         return result
 
 
-def _next_time(one: _Searched) -> float | None:
+def _next_time(one: _AccountSearch) -> float | None:
     return one.events[0].event_time if one.events else one.bound
 
 
-def _omissions(searches: Sequence[_Searched]) -> Iterator[str]:
+def _omissions(searches: Sequence[_AccountSearch]) -> Iterator[str]:
     """Yields each omission once, with its accounts unless all have it."""
     accounts = defaultdict[str, list[str]](list)
     searched = [one for one in searches if one.result.last.accounts]
@@ -183,7 +203,3 @@ def _omissions(searches: Sequence[_Searched]) -> Iterator[str]:
     for text, names in accounts.items():
         more = f", and {len(names) - ACCOUNTS_NAMED:,} more" * (len(names) > ACCOUNTS_NAMED)
         yield text if len(names) == len(searched) else f"{', '.join(names[:ACCOUNTS_NAMED])}{more}: {text}"
-
-
-def _distinct(groups: Iterable[Iterable[str]]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(text for group in groups for text in group))

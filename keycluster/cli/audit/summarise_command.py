@@ -3,15 +3,15 @@
 import argparse
 import os
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keycluster.cli.common.arguments import moment_of
 from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.common.trail_files import MISTAKEN, add_places, open_sources, readings, unreadable_files
-
-if TYPE_CHECKING:
-    from keycluster.node.audit_tools.reading.sources import Source
+lazy from keycluster.node.kms.audit.summaries.layout import closure_name, folder_of
+lazy from keycluster.trail.reading.sources import ROOT, DirectorySource, Source
+lazy from keycluster.trail.summarising import Summariser, close_past, days_of
 
 DESCRIPTION: Final = (
     "Builds the summaries that make searches and bills fast, for files from before release 0.6.0, and for days that no "
@@ -32,9 +32,6 @@ def add_to(audit: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
 
 
 def _summarise(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.node.audit.summaries.layout import closure_name, folder_of
-    from keycluster.node.audit_tools.summarising import Summariser, close_past, days_of
-
     first, last = (moment and moment.astimezone(UTC).date() for moment in (options.since, options.until))
     if first and last and first > last:
         raise CommandFailed("--since is after --until", status=MISTAKEN)
@@ -65,8 +62,6 @@ def _summarise(options: argparse.Namespace, output: Output) -> None:
 
 
 def _check_owner(source: Source) -> None:
-    from keycluster.node.audit_tools.reading.sources import ROOT, DirectorySource
-
     if isinstance(source, DirectorySource) and os.geteuid() == 0 and (owner := (source.root / ROOT).stat().st_uid):
         raise CommandFailed(
             f"{source.root} belongs to another user, whose node couldn't read or delete root's summaries",

@@ -1,6 +1,5 @@
 """Prints the reports of `keycluster audit usage`, as tables, JSON or CSV."""
 
-import csv
 import json
 import sys
 from collections.abc import Iterator
@@ -8,14 +7,13 @@ from datetime import datetime
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
-from keycluster.cli.audit.accounts import Account
 from keycluster.cli.audit.usage_sources import Report
+from keycluster.cli.common.audited_accounts import Account
 from keycluster.cli.common.completeness import require_complete
-from keycluster.cli.common.output import Output, printable
+from keycluster.cli.common.output import Output, print_csv, printable
 from keycluster.cli.common.trail_files import unreadable_files
-from keycluster.node.audit_tools.reading.prices import Bill
-from keycluster.node.audit_tools.reading.usage import Usage
-from keycluster.reports.csv_cells import csv_cell
+from keycluster.trail.reading.prices import Bill
+from keycluster.trail.reading.usage import Usage
 
 COLUMNS: Final = (
     "account", "month", "kind", "region", "key", "item", "quantity", "refused", "free", "amount", "currency",
@@ -30,7 +28,7 @@ def print_report(report: Report, output: Output, *, is_csv: bool, by_owner: bool
     if output.json:
         output.result(_as_json(report))
     elif is_csv:
-        _write_csv([COLUMNS, *_rows(report.usage, report.bill, report.omissions)])
+        print_csv([COLUMNS, *_rows(report.usage, report.bill, report.omissions)])
     else:
         print(f"account {report.account}, {_title(report, by_owner)}{': incomplete' if report.omissions else ''}\n")
         _print_tables(report.usage, report.bill, output)
@@ -66,8 +64,8 @@ class AllReports:
             shown = {"name": account.name or None} | _as_json(report)
             print("," if self._sums else "[", json.dumps(shown), sep="\n", end="")
         elif self._is_csv:
-            _write_csv([] if self._sums else [(*COLUMNS, "name")])
-            _write_csv([(*row, account.name) for row in _rows(usage, bill, report.omissions)])
+            print_csv([] if self._sums else [(*COLUMNS, "name")])
+            print_csv([(*row, account.name) for row in _rows(usage, bill, report.omissions)])
         calls, refused = sum(one.calls for one in usage.calls), sum(one.refused for one in usage.calls)
         sums = _Sums(calls, refused, usage.key_hours, bill.total if bill else Decimal(0))
         self._sums[account] = sums if report.is_counted else None
@@ -84,7 +82,7 @@ class AllReports:
         elif not self._is_csv:
             self._print_overview()
         elif not self._sums:
-            _write_csv([(*COLUMNS, "name")])
+            print_csv([(*COLUMNS, "name")])
         notes = [f"{_named(accounts)}: {remark}" for remark, accounts in self._remarks.items()]
         more = [f"--json has {len(notes) - NOTES_MAX:,} more notes"] if len(notes) > NOTES_MAX else []
         for note in (*notes[:NOTES_MAX], *more):
@@ -118,10 +116,6 @@ def _named(accounts: list[Account]) -> str:
 
 def _title(report: Report, by_owner: bool) -> str:
     return f"{report.usage.month}{', by owner' if by_owner else ''}"
-
-
-def _write_csv(rows: list[tuple[object, ...]]) -> None:
-    csv.writer(sys.stdout, lineterminator="\n").writerows(map(csv_cell, row) for row in rows)
 
 
 def _print_tables(usage: Usage, bill: Bill | None, output: Output) -> None:

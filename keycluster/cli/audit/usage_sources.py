@@ -6,25 +6,32 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
 from itertools import batched
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import anyio
 
-from keycluster.cli.audit.accounts import Account, Failures, all_in_region, check_auditor, id_in_files, one_in_region
+from keycluster.cli.common.audited_accounts import (
+    Account,
+    Failures,
+    all_in_region,
+    check_auditor,
+    id_in_files,
+    one_in_region,
+)
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.progress import Show, file_progress
 from keycluster.cli.common.trail_files import ACCOUNT, MISTAKEN, ReadProgress, open_sources
 from keycluster.client import errors
-from keycluster.client.trail_search import usage_omissions
 from keycluster.cluster.wire.trail import KeyUsage
-from keycluster.node.audit_tools.reading.account_names import account_names, accounts_in
-from keycluster.node.audit_tools.reading.lifecycles import Month
-from keycluster.node.audit_tools.reading.prices import Bill, Line
-from keycluster.node.audit_tools.reading.recorded_gaps import Incidents
-from keycluster.node.audit_tools.reading.scratch import ScratchFailed
-from keycluster.node.audit_tools.reading.sources import Source, SourceFailed
-from keycluster.node.audit_tools.reading.usage import (
+from keycluster.trail.reading.account_names import account_names, accounts_in
+from keycluster.trail.reading.lifecycles import Month
+from keycluster.trail.reading.prices import Bill, Line
+from keycluster.trail.reading.recorded_gaps import GAPS_UNKNOWN_TEXT, Incidents, regions_with_own_trail
+from keycluster.trail.reading.scratch import ScratchFailed
+from keycluster.trail.reading.sources import Source, SourceFailed
+from keycluster.trail.reading.trail_days import trails_in
+from keycluster.trail.reading.usage import (
     BilledTrail,
     CallCount,
     Key,
@@ -33,9 +40,7 @@ from keycluster.node.audit_tools.reading.usage import (
     count_usage,
     damaged_files,
 )
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+lazy from keycluster import KeyClient
 
 KEYS_PER_CALL: Final = 500
 POLL_S: Final = 0.5
@@ -78,13 +83,16 @@ def _count_files(options: argparse.Namespace, sources: Sequence[Source], take: T
     now, uses_summaries = datetime.now(UTC), not options.no_summaries
     month, incidents = options.month or _month_of(now), Incidents(sources, uses_summaries=uses_summaries)
     billed = partial(BilledTrail, sources, uses_summaries=uses_summaries, by_owner=options.by_owner)
+    with_own_trail = regions_with_own_trail(sources)
 
     def count(account: Account, show: Show = lambda _files: None) -> Report:
         reading = ReadProgress(lambda _files: None)
         trail = billed(account.id, reading, progress=lambda done, _total: show(done), incidents=incidents)
         usage = count_usage(trail, month=month, now=now)
-        damage = [damaged_files(len(reading.unreadable))] if reading.unreadable else []
-        return Report(account, usage, None, list(usage.remarks()), reading.unreadable, [*usage.omissions, *damage])
+        omissions = [*usage.omissions, *([damaged_files(len(reading.unreadable))] if reading.unreadable else [])]
+        if any(one.region not in with_own_trail for one in trails_in(sources, account=account.id)):
+            omissions.append(GAPS_UNKNOWN_TEXT)
+        return Report(account, usage, None, list(usage.remarks()), reading.unreadable, omissions)
 
     is_id = bool(ACCOUNT.fullmatch(options.account or ""))
     names = {} if is_id else account_names(sources, uses_summaries=uses_summaries)
@@ -164,9 +172,6 @@ async def _fetch(
         show(report.status.files_read)
         await anyio.sleep_until(polled_at + POLL_S)  # A call itself waits about this long for a running report.
         polled_at, report = anyio.current_time(), await node.get_usage(**fields)
-    if options.by_owner and not report.is_by_owner:
-        hint = "upgrade it, or count the trail's files: give PLACE"
-        raise CommandFailed(f"node {report.status.node} can't count by owner", hint=hint)
     keys, page = list(report.keys), report
     while page.next_marker is not None:
         paging: dict[str, Any] = {"month": report.month, "marker": page.next_marker}
@@ -181,7 +186,7 @@ async def _fetch(
     lines = [Line(one.item, one.quantity, one.unit, one.free, one.price, Decimal(one.amount)) for one in report.bill]
     bill = None if report.currency is None else Bill(report.currency, lines, without_price=0)
     usage = _usage_of(account.id, Month.parse(report.month), keys)
-    return Report(account, usage, bill, remarks, {}, usage_omissions(report))
+    return Report(account, usage, bill, remarks, {}, list(report.omissions))
 
 
 def _month_of(moment: datetime) -> Month:

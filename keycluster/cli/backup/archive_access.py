@@ -14,13 +14,14 @@ from keycluster.cli.common.trail_files import ARCHIVE_PREFIX, CREDENTIALS_HINT
 from keycluster.cluster.environment import Bucket, Environment, ObjectStoreFailed, ObjectStoreUnfit
 from keycluster.cluster.store.errors import DiskFull, StoreError
 from keycluster.cluster.types import SECOND
-from keycluster.node.archive.names import SUFFIXES
-from keycluster.node.archive.plan import BeforeOldestSnapshot
-from keycluster.node.archive.timeline import Timeline, find_timelines
-from keycluster.node.archive.times import AmbiguousTime
-from keycluster.node.backup.format import BackupRefused
-from keycluster.node.membership.restoring import RestoreFailed
-from keycluster.node.object_stores.directory_archive import open_archive
+from keycluster.node.common.object_stores.directory_archive import open_archive
+from keycluster.node.kms.upkeep.archive.names import SUFFIXES
+from keycluster.node.kms.upkeep.archive.plan import BeforeOldestSnapshot
+from keycluster.node.kms.upkeep.archive.timeline import Timeline, find_timelines
+from keycluster.node.kms.upkeep.archive.times import AmbiguousTime
+from keycluster.node.kms.upkeep.backup.format import BackupRefused
+from keycluster.node.kms.upkeep.membership.restoring import RestoreFailed
+lazy from keycluster.node.common.object_stores.bucket_versions import FirstVersions
 
 DENIED: Final = ("AccessDenied", "403 Forbidden")
 SPACE_HINT: Final = "set TMPDIR to a directory with free space for five times the region's state"
@@ -50,8 +51,6 @@ def timelines_at(place: Path | Bucket, environment: Environment, *, with_hidden:
 async def _find(place: Path | Bucket, environment: Environment, with_hidden: bool) -> list[Timeline]:
     store = open_archive(place, environment)
     if with_hidden and isinstance(place, Bucket):
-        from keycluster.node.object_stores.bucket_versions import FirstVersions
-
         store = FirstVersions(place)
         await store.load(SUFFIXES)
     return await find_timelines(store)

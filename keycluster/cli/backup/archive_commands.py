@@ -4,7 +4,7 @@ import argparse
 from typing import Final
 
 from keycluster.cli.common.connection import region_command, with_client
-from keycluster.cli.common.nouns import noun
+from keycluster.cli.common.nouns import add_group, noun
 from keycluster.cli.common.output import Output
 
 RELEASE_DESCRIPTION: Final = (
@@ -18,8 +18,7 @@ STOP_DESCRIPTION: Final = (
 
 
 def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    archive = noun(commands, "region").add_parser("archive", help="override or end the continuous archive")
-    verbs = archive.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    verbs = add_group(noun(commands, "region"), "archive", "override or end the continuous archive")
     region_command(
         verbs,
         "release",

@@ -21,12 +21,12 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.state_machine.keys.descriptions import key_material_id
 from keycluster.cluster.types import SECOND, LogIndex
-from keycluster.node.archive.plan import RestorePlan, Until, plan_restore
-from keycluster.node.archive.replay import Replay, later_materials
-from keycluster.node.archive.timeline import Timeline
-from keycluster.node.backup.file import BackupFile, Progress
-from keycluster.node.backup.format import BackupRefused, OpenedBackup
-from keycluster.node.identity.recovery_key import OpenRecoveryKey
+from keycluster.node.common.identity.recovery_key import OpenRecoveryKey
+from keycluster.node.kms.upkeep.archive.plan import RestorePlan, Until, plan_restore
+from keycluster.node.kms.upkeep.archive.replay import Replay, later_materials
+from keycluster.node.kms.upkeep.archive.timeline import Timeline
+from keycluster.node.kms.upkeep.backup.file import BackupFile, Progress
+from keycluster.node.kms.upkeep.backup.format import BackupRefused, OpenedBackup
 
 
 class ArchiveRestore:

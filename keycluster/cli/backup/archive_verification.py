@@ -16,13 +16,13 @@ from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND
-from keycluster.node.archive.plan import Until
-from keycluster.node.archive.rehearsal import rehearse
-from keycluster.node.archive.replay import Replay
-from keycluster.node.archive.timeline import Timeline
-from keycluster.node.archive.verification import TimelineReport, verify_timeline
-from keycluster.node.backup.format import BackupRefused
-from keycluster.node.backup.own_keys import cycle_text, find_key
+from keycluster.node.kms.upkeep.archive.plan import Until
+from keycluster.node.kms.upkeep.archive.rehearsal import rehearse
+from keycluster.node.kms.upkeep.archive.replay import Replay
+from keycluster.node.kms.upkeep.archive.timeline import Timeline
+from keycluster.node.kms.upkeep.archive.verification import TimelineReport, verify_timeline
+from keycluster.node.kms.upkeep.backup.format import BackupRefused
+from keycluster.node.kms.upkeep.backup.own_keys import cycle_text, find_key
 
 
 def verify_archive(

@@ -9,6 +9,7 @@ from keycluster.cli.common.connection import region_command
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import Output
 from keycluster.cli.common.trail_files import add_bucket_options, parse_place
+lazy from keycluster.cli.backup.comparison import compare
 
 DESCRIPTION: Final = (
     "Compares this region's multi-Region keys with a linked region's: replicas, materials, states, aliases and "
@@ -40,6 +41,4 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def _run(options: argparse.Namespace, output: Output) -> int:
-    from keycluster.cli.backup.comparison import compare
-
     return compare(options, output)

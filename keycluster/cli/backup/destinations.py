@@ -12,15 +12,22 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol, override
 
-from keycluster.cli.common.output import CommandFailed, Output, printable, reason
+lazy import trio
+
+from keycluster.cli.common.output import CommandFailed, Output, failing_on, printable, reason
 from keycluster.cli.common.progress import byte_progress
-from keycluster.node.backup.format import START_BYTES_MAX, BackupHead, BackupOrigin, BackupRefused, head_at_start
-from keycluster.node.backup.own_keys import cycle_text
-
-if TYPE_CHECKING:
-    from keycluster.cluster.environment import Bucket
+from keycluster.node.kms.upkeep.backup.format import (
+    START_BYTES_MAX,
+    BackupHead,
+    BackupOrigin,
+    BackupRefused,
+    head_at_start,
+)
+from keycluster.node.kms.upkeep.backup.own_keys import cycle_text
+lazy from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit
+lazy from keycluster.node.common.system.environment import open_bucket
 
 SUFFIX: Final = ".kcbackup"
 STAMP: Final = "%Y%m%dT%H%M%SZ"
@@ -64,6 +71,7 @@ class DirectoryDestination:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
+    @override
     def __str__(self) -> str:
         return str(self._folder)
 
@@ -86,18 +94,14 @@ class BucketDestination:
 
     def __init__(self, bucket: Bucket, output: Output = QUIET, is_own_key: IsOwnKey = lambda _: False) -> None:
         """Raises CommandFailed if obstore isn't installed, or the bucket is unusable."""
-        from keycluster.cluster.environment import ObjectStoreUnfit
-        from keycluster.node.system.environment import open_bucket
-
-        try:
+        with failing_on(ObjectStoreUnfit):
             self._files = open_bucket(bucket)
-        except ObjectStoreUnfit as error:
-            raise CommandFailed(str(error)) from None
         self._bucket = bucket
         self._output = output
         self._is_own_key = is_own_key
         self.keeps_versions = False
 
+    @override
     def __str__(self) -> str:
         return str(self._bucket)
 
@@ -146,10 +150,6 @@ class BucketDestination:
         self._ask(self._files.remove, name)
 
     def _ask(self, request: Callable[..., Any], *details: object) -> Any:
-        import trio
-
-        from keycluster.cluster.environment import ObjectStoreFailed
-
         try:
             return trio.run(request, *details)
         except ObjectStoreFailed as failure:
@@ -166,8 +166,6 @@ def local_copy(backup: Path | Bucket, output: Output) -> Iterator[Path]:
     if isinstance(backup, Path):
         yield backup
         return
-    from keycluster.cluster.environment import Bucket
-
     prefix, _, name = backup.prefix.rpartition("/")
     with tempfile.TemporaryDirectory(prefix="keycluster-") as folder:
         path = Path(folder) / "backup"

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -13,10 +13,9 @@ from keycluster.cli.backup.destinations import SUFFIX, ObjectsUnusable
 from keycluster.cli.common.output import printable
 from keycluster.cli.common.trail_files import parse_place
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed
-from keycluster.node.archive import names
-
-if TYPE_CHECKING:
-    from keycluster.node.archive.timeline import Timeline
+from keycluster.node.kms.upkeep.archive import names
+lazy from keycluster.node.common.object_stores.bucket_versions import FirstVersions
+lazy from keycluster.node.kms.upkeep.archive.timeline import Timeline
 
 SEARCH_S_MAX: Final = 20.0
 
@@ -45,8 +44,6 @@ def hidden_end(timeline: Timeline, options: argparse.Namespace) -> str | None:
 
 async def _is_end_hidden(timeline: Timeline, bucket: Bucket) -> bool:
     """Pruning deletes nothing beyond the newest snapshot."""
-    from keycluster.node.object_stores.bucket_versions import FirstVersions
-
     versions, snapshots = FirstVersions(bucket), await timeline.snapshots()
     if not snapshots:
         return False
@@ -58,8 +55,6 @@ async def _is_end_hidden(timeline: Timeline, bucket: Bucket) -> bool:
 
 
 async def _advice(bucket: Bucket) -> str | None:
-    from keycluster.node.object_stores.bucket_versions import FirstVersions
-
     try:
         with trio.fail_after(SEARCH_S_MAX):
             has_hidden = await FirstVersions(bucket).hides_any(names.SUFFIXES)

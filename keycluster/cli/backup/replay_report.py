@@ -10,19 +10,22 @@ from typing import Any, Final
 from keycluster.cli.common.output import Output, printable
 from keycluster.cluster.schema.declaration import Effect
 from keycluster.cluster.schema.replay.revocations import BY_ID, CHECK_ADMINISTRATOR, Revocation
-from keycluster.node.audit_tools.checking.coverage import Gap
-from keycluster.node.audit_tools.replay.lockouts import WRITES_NAMED_MAX, Lockout, find_lockouts
-from keycluster.node.audit_tools.replay.lost_material import find_lost_material
-from keycluster.node.audit_tools.replay.plan import OPEN, Status, Task, Write
-from keycluster.node.audit_tools.replay.renames import DELETIONS
-from keycluster.node.audit_tools.replay.writes import WriteRecord
+from keycluster.cluster.wire.arn import resource_of
+from keycluster.cluster.wire.key_ids import is_multi_region
+from keycluster.trail.checking.coverage import Gap
+from keycluster.trail.replay.lockouts import WRITES_NAMED_MAX, Lockout, find_lockouts
+from keycluster.trail.replay.lost_material import find_lost_material
+from keycluster.trail.replay.plan import OPEN, Status, Task, Write
+from keycluster.trail.replay.renames import DELETIONS
+from keycluster.trail.replay.writes import WriteRecord
 
 COLUMNS: Final = ("TIME", "ACCOUNT", "CALLER", "OPERATION", "TARGET", "EFFECT", "SIGNED", "STATUS", "EVENT")
 TARGET_CHARACTERS_MAX: Final = 80
 LOST_KEYS_SHOWN_MAX: Final = 20
 TARGETS: Final = (
     "aliasName", "userName", "roleName", "roleArn", "groupName", "policyName", "policyArn", "accessKeyId",
-    "awsServiceName", "url", "nodeId", "customKeyStoreId", "clusterId", "account",
+    "awsServiceName", "url", "nodeId", "customKeyStoreId", "clusterId", "account", "subject", "trustAnchorId",
+    "profileId", "resourceArn",
 )  # fmt: skip
 """The request parameters that identify a write's target, besides its key."""
 ROLLED_BACK_TRAIL: Final = "the region was rolled back or recovered, but the trail has none of the lost writes"
@@ -97,7 +100,8 @@ class Review:
         for write in listed:
             for note in _notes(write):
                 yield f"{write.status}: {write.record.event.event_id}: {note}"
-        if any(task.step.kind in (Revocation.SET_TAG, Revocation.SET_ALIAS) for task in self.tasks(Status.TO_REPLAY)):
+        of_tags = (Revocation.SET_TAG, Revocation.SET_ALIAS, Revocation.SET_CERTIFICATE_TAG)
+        if any(task.step.kind in of_tags for task in self.tasks(Status.TO_REPLAY)):
             yield "note: tags and aliases get their last values. A policy with conditions on them may then allow more"
         of_iam = (Revocation.SET_IAM_TAG, Revocation.SET_BOUNDARY, Revocation.RENAME_USER)
         if any(task.step.kind in of_iam for task in self.tasks(Status.TO_REPLAY)):
@@ -130,7 +134,7 @@ class Review:
             f"{_time(self.backup_time)}, in {len(lost):,} {'key' if len(lost) == 1 else 'keys'}. Data that was "
             "encrypted under it can't be decrypted. Imported material may be an exception, if it was imported before"
         )
-        if any("mrk-" in key for key in lost):
+        if any(map(is_multi_region, lost)):
             yield "lost: a multi-Region key gets its material back from a related key, once that link is confirmed"
         yield "lost: if you restored to an archive's end, then the archive was behind, or its end was cut off"
         for key, writes in islice(lost.items(), LOST_KEYS_SHOWN_MAX):
@@ -290,6 +294,10 @@ def target_of(record: WriteRecord) -> str:
     named = [record.parameters.get(name) for name in TARGETS]
     if record.event.operation in ("CreateAccount", "EraseAccount"):  # The caller may not have named the id.
         named = [record.response.get("account"), record.parameters.get("name")]
+    elif record.event.operation in ("BindOperator", "UnbindOperator"):
+        named = [record.parameters.get("name")]
+    elif isinstance(crl := record.response.get("crl"), dict):  # The replay may disable its anchor.
+        named = [crl.get("name"), resource_of(str(crl.get("trustAnchorArn", "")))]
     elif record.event.operation == "ResumeAccounts" and isinstance(accounts := record.parameters.get("accounts"), list):
         named = accounts
     key = str(record.parameters.get("targetKeyId") or record.event.key).rpartition("/")[2]

@@ -16,11 +16,11 @@ from keycluster.cli.common.secret_places import check_new_node
 from keycluster.cli.common.trail_files import parse_source
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.types import SECOND, AccountId
-from keycluster.node.config import NodeConfig
-from keycluster.node.daemon.service_variables import default_file
-from keycluster.node.identity.access_keys import AccessKeySecret
-from keycluster.node.membership.restoring import RestoredRegion, restore_region
-from keycluster.node.membership.shared_settings import FormerSettings
+from keycluster.node.common.daemon.service_variables import default_file
+from keycluster.node.kms.config import NodeConfig
+from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret
+from keycluster.node.kms.upkeep.membership.restoring import RestoredRegion, restore_region
+from keycluster.node.kms.upkeep.membership.shared_settings import FormerSettings
 
 
 def restore(options: argparse.Namespace, output: Output) -> None:

@@ -9,13 +9,25 @@ from typing import TYPE_CHECKING
 
 from keycluster.cli.common.arguments import moment_of, whole_number
 from keycluster.cli.common.output import CommandFailed, Output
+lazy from keycluster.cli.backup.archive_access import scratch_directory, timelines_at
+lazy from keycluster.cli.backup.archive_restore import ArchiveRestore
+lazy from keycluster.cli.backup.destinations import ObjectsUnusable, local_copy
+lazy from keycluster.cli.backup.hidden_versions import pointing_to_hidden_versions
+lazy from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
+lazy from keycluster.cluster.store.errors import StoreError
+lazy from keycluster.cluster.types import ClusterTime, LogIndex
+lazy from keycluster.node.common.system.environment import RealDisk
+lazy from keycluster.node.kms.upkeep.archive.plan import Until
+lazy from keycluster.node.kms.upkeep.backup.data_directory import opened_folder, read_recovery_key
+lazy from keycluster.node.kms.upkeep.backup.file import BackupFile
+lazy from keycluster.node.kms.upkeep.backup.format import BackupRefused
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # A dataclass evaluates its fields' annotations, which would trigger a lazy import.
     from keycluster.cluster.environment import Bucket, Environment
-    from keycluster.node.archive.plan import Until
-    from keycluster.node.backup.file import BackupFile
-    from keycluster.node.backup.format import BackupHead, OpenedBackup
-    from keycluster.node.identity.recovery_key import OpenRecoveryKey
+    from keycluster.node.common.identity.recovery_key import OpenRecoveryKey
+    from keycluster.node.kms.upkeep.archive.plan import Until
+    from keycluster.node.kms.upkeep.backup.file import BackupFile
+    from keycluster.node.kms.upkeep.backup.format import BackupHead, OpenedBackup
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,9 +69,6 @@ def add_versions_option(parser: argparse._ActionsContainer) -> None:
 
 
 def _until(text: str) -> Until:
-    from keycluster.cluster.types import ClusterTime, LogIndex
-    from keycluster.node.archive.plan import Until
-
     if text.isascii() and text.isdigit():
         return Until(index=LogIndex(whole_number(text)))
     return Until(time=ClusterTime(round(moment_of(text).timestamp() * 10**6) * 1_000))
@@ -67,10 +76,6 @@ def _until(text: str) -> Until:
 
 def read_backup(path: Path, name: str) -> BackupFile:
     """Reads and verifies a backup file. `name` is its name in error messages."""
-    from keycluster.node.backup.file import BackupFile
-    from keycluster.node.backup.format import BackupRefused
-    from keycluster.node.system.environment import RealDisk
-
     try:
         return BackupFile.read(path, RealDisk())
     except BackupRefused as refusal:
@@ -90,8 +95,6 @@ def open_source(
 
     `options` has those of `add_archive_options`. With `region`, the source must be that region's.
     """
-    from keycluster.cli.backup.hidden_versions import pointing_to_hidden_versions
-
     with pointing_to_hidden_versions(place, options):
         yield from _open(place, options, output, region, environment)
 
@@ -99,10 +102,6 @@ def open_source(
 def _open(
     place: Path | Bucket, options: argparse.Namespace, output: Output, region: str | None, environment: Environment
 ) -> Iterator[Source]:
-    from keycluster.cli.backup.archive_access import scratch_directory, timelines_at
-    from keycluster.cli.backup.archive_restore import ArchiveRestore
-    from keycluster.cli.backup.destinations import ObjectsUnusable
-
     if timelines := timelines_at(place, environment, with_hidden=options.hidden_versions):
         with scratch_directory() as folder:
             archive = ArchiveRestore(timelines, options, region=region, folder=folder, environment=environment)
@@ -122,8 +121,6 @@ def open_state(
     place: Path | Bucket, output: Output, *, region: str | None, environment: Environment
 ) -> Iterator[Source]:
     """Like `open_source`, for a place that is no archive."""
-    from keycluster.cli.backup.destinations import local_copy
-
     if isinstance(place, Path) and place.is_dir():
         yield _data_directory(place, region, environment)
     else:
@@ -132,11 +129,6 @@ def open_state(
 
 
 def _data_directory(path: Path, region: str | None, environment: Environment) -> Source:
-    from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
-    from keycluster.cluster.store.errors import StoreError
-    from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
-    from keycluster.node.backup.format import BackupRefused
-
     try:
         key_id = recovery_key_id(read_recovery_key(path, environment.disk).public_key)
     except (BackupRefused, StoreError) as refusal:
@@ -147,8 +139,6 @@ def _data_directory(path: Path, region: str | None, environment: Environment) ->
 
 
 def _backup_file(path: Path, name: str, region: str | None, environment: Environment) -> Source:
-    from keycluster.node.backup.format import BackupRefused
-
     file, disk, entropy = read_backup(path, name), environment.disk, environment.entropy
     try:
         file.check_version()

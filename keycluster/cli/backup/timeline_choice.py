@@ -16,10 +16,10 @@ from keycluster.cli.common.trail_files import parse_source
 from keycluster.cluster.environment import Environment, ObjectStoreFailed
 from keycluster.cluster.schema.region.records import TimelineFork
 from keycluster.cluster.types import SECOND
-from keycluster.node.archive.lineage import LastWrite, last_shared_index, read_fork, read_last_write
-from keycluster.node.archive.names import REGION_DIRECTORY
-from keycluster.node.archive.reading import named_origin
-from keycluster.node.archive.timeline import Timeline
+from keycluster.node.kms.upkeep.archive.lineage import LastWrite, last_shared_index, read_fork, read_last_write
+from keycluster.node.kms.upkeep.archive.names import REGION_DIRECTORY
+from keycluster.node.kms.upkeep.archive.reading import named_origin
+from keycluster.node.kms.upkeep.archive.timeline import Timeline
 
 
 @dataclass(frozen=True, slots=True)

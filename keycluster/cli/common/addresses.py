@@ -7,15 +7,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keycluster.cli.common.connection import ENDPOINTS_FILE, client_for, endpoints_file, read_region, run_calls
 from keycluster.cli.common.output import CommandFailed, printable, reason
 from keycluster.host.files import read_file
-
-if TYPE_CHECKING:
-    from keycluster import Endpoints
-    from keycluster.cluster.wire.nodes import ListNodesResponse, RegionNode
+lazy from keycluster import Endpoints
+lazy from keycluster.cli.common.endpoints_file import write_private
+lazy from keycluster.client.endpoints import read_json
+lazy from keycluster.cluster.wire.nodes import ListNodesResponse, RegionNode
 
 REFRESH_S_MAX: Final = 3.0
 
@@ -68,8 +68,6 @@ def _node_entry(node: RegionNode, known: Mapping[str, dict[str, Any]]) -> dict[s
 
 def current_entry(options: argparse.Namespace, *, asks_region: bool = True) -> RegionEntry:
     """Returns the selected region's entry, refreshed if a node responds promptly. Raises CommandFailed."""
-    from keycluster.client.endpoints import read_json
-
     path = endpoints_file(options)
     endpoints = read_region(path, options.region)
     entry: RegionEntry = read_json(path)["regions"][endpoints.region]
@@ -90,9 +88,6 @@ def current_entry(options: argparse.Namespace, *, asks_region: bool = True) -> R
 
 def update_endpoints_file(options: argparse.Namespace, response: ListNodesResponse, *, keeps_own: bool) -> Path:
     """Writes the selected region's `refreshed` entry. Returns the file. Raises CommandFailed or OSError."""
-    from keycluster.cli.common.endpoints_file import write_private
-    from keycluster.client.endpoints import read_json
-
     path = endpoints_file(options)
     if path.is_dir():
         path /= ENDPOINTS_FILE
@@ -136,8 +131,6 @@ def _node_url(entry: RegionEntry, region: str, name: str | None) -> str:
 
 def _ca_bundle(pem: str, *, beside: Path) -> Path:
     """The name depends on the content, so settings that were handed out earlier keep their file."""
-    from keycluster.cli.common.endpoints_file import write_private
-
     path = beside.with_name(f"public-{sha256(pem.encode()).hexdigest()[:8]}.ca.pem")
     try:
         if not path.is_file() or read_file(path) != pem.encode():

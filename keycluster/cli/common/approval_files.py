@@ -41,7 +41,8 @@ def request_lines(request: ApprovalRequest) -> list[str]:
     commands = dict.fromkeys(challenge.command for challenge in request.challenges)
     return [
         printable(f"request {request_id(request)} of {request.cluster_id}, valid until {when(expiry_of(request))}:"),
-        *(f"  {printable(command)}" for command in commands),
+        # Further lines are indented more, so that none can pass for another command.
+        *("  " + "\n    ".join(map(printable, command.split("\n"))) for command in commands),
     ]
 
 

@@ -1,7 +1,7 @@
 """The client of the commands that affect custody. If the region has a quorum, it waits for the officers' approvals."""
 
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import msgspec
 
@@ -13,6 +13,8 @@ from keycluster.cluster.wire.approvals import ApprovalRequest
 from keycluster.cluster.wire.custody import OfficerSignature
 from keycluster.cluster.wire.errors import ApprovalRequiredException
 from keycluster.cluster.wire.shape import Shape
+lazy from keycluster.cli.common.approval_files import collect_approvals
+lazy from keycluster.cluster.crypto.approvals import ApprovalFailed
 
 
 class ApprovingClient(KeyClient):
@@ -23,7 +25,8 @@ class ApprovingClient(KeyClient):
         super().__init__(endpoints, **settings)
         self._approvals = approvals
 
-    async def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> R:  # noqa: ASYNC109
+    @override
+    async def _call[R](self, operation: Operation[R], request: Shape, timeout: float | None) -> R:
         try:
             return await super()._call(operation, request, timeout)
         except ApprovalRequiredException as required:
@@ -37,9 +40,6 @@ async def get_approved(client: KeyClient, request_id: str, directory: Path | Non
     Raises CommandFailed, KmsError or OSError.
     """
     # Only a region with a quorum needs these, and they are slow to import.
-    from keycluster.cli.common.approval_files import collect_approvals
-    from keycluster.cluster.crypto.approvals import ApprovalFailed
-
     encoded = (await client.get_approval_request(approval_request_id=request_id)).request
     request = msgspec.msgpack.decode(encoded, type=ApprovalRequest)
     try:

@@ -4,9 +4,11 @@ import argparse
 import re
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 
 from keycluster.cli.common.output import CommandFailed
+lazy from keycluster.cluster.schema.region.public_address import host_and_port
+lazy from keycluster.cluster.wire.material_ids import MATERIAL_ID_FORM, is_material_id
 
 _AGE: Final = re.compile(r"([0-9]{1,20})([smhdw])")
 _UNIT_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
@@ -17,6 +19,12 @@ STANDARD_STREAM: Final = Path("-")
 def path_or_stream(text: str) -> Path:
     """Parses a file argument for `files.open_source` or `files.written`, in which `-` is a standard stream."""
     return STANDARD_STREAM if text == "-" else Path(text)
+
+
+def material_id(text: str) -> str:
+    if not is_material_id(text.lower()):
+        raise argparse.ArgumentTypeError(f"a key material's id has {MATERIAL_ID_FORM}")
+    return text.lower()
 
 
 def input_path(text: str) -> Path | None:
@@ -67,6 +75,12 @@ def end_of(text: str) -> datetime:
     return min(moment_of(text), datetime.max.replace(tzinfo=UTC) - length) + length
 
 
+RECENT_USE: Final = "recent-use"
+"""The risk that --accept-risk must name before recently used key material is disabled."""
+OPERATOR_SCOPES: Final = ("read", "backup", "daily", "audit", "accounts", "custody")
+"""The scopes that an operator can get by signing on."""
+
+
 def whole_number(text: str) -> int:
     try:
         return int(text)
@@ -89,8 +103,6 @@ def real_number(text: str) -> float:
 
 def public_url(text: str) -> str:
     """Parses a public address on the command line."""
-    from keycluster.cluster.schema.region.public_address import host_and_port
-
     url = text.lower().removesuffix("/")
     try:
         host_and_port(url)
@@ -102,6 +114,7 @@ def public_url(text: str) -> str:
 class Noted(argparse.Action):
     """Stores an option's value, and notes that it was given. For a default that yields to a stored setting."""
 
+    @override
     def __call__(self, parser: argparse.ArgumentParser, options: argparse.Namespace, value: Any, *_: Any) -> None:
         setattr(options, self.dest, value)
         setattr(options, f"given_{self.dest}", value)

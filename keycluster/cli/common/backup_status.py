@@ -1,14 +1,12 @@
 """Describes whether a region could be restored, for `keycluster status` and `keycluster recovery-key status`."""
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keycluster.cli.common.output import printable, when
 from keycluster.health.checks.protection import backup_findings
 from keycluster.health.findings import counted, duration
 from keycluster.health.region import age_s
-
-if TYPE_CHECKING:
-    from keycluster.cluster.wire.admin import ArchiveStatus, BackupStatus, NodeStatusResponse
+lazy from keycluster.cluster.wire.admin import WAITING_COUNTED_MAX, ArchiveStatus, BackupStatus, NodeStatusResponse
 
 HSM_NOTE: Final = "material in HSMs is in no region backup"
 
@@ -76,8 +74,6 @@ def _archive_lines(status: NodeStatusResponse, archive: ArchiveStatus) -> list[s
         lines.append(f"archived up to: index {archive.archived_index}, at {when(archive.archived_at)}; lag {lag}")
         lines.append(f"last snapshot: {_dated(status, archive.last_snapshot)}")
     if archive.waiting_keys:
-        from keycluster.cluster.wire.admin import WAITING_COUNTED_MAX
-
         more = " or more" if archive.waiting_keys >= WAITING_COUNTED_MAX else ""
         lines.append(f"rotations waiting for the archive: {archive.waiting_keys:,}{more}")
     return lines

@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 import msgspec
 
@@ -22,23 +22,23 @@ from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import AccountId
 from keycluster.host.files import read_file
 from keycluster.host.json_text import parse_json
-from keycluster.node.backup.format import BackupRefused
-from keycluster.node.config import NodeConfig
-from keycluster.node.identity.access_keys import (
+from keycluster.node.common.identity.pki import to_pem
+from keycluster.node.common.identity.recovery_key import NewRecoveryKey
+from keycluster.node.common.seals.sealing import SealError, open_secrets
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.settings.toml_file import ConfigError
+from keycluster.node.kms.config import NodeConfig
+from keycluster.node.kms.upkeep.backup.format import BackupRefused
+from keycluster.node.kms.upkeep.data_directory import MARK_NAME, DirectoryTaken, holds_node
+from keycluster.node.kms.upkeep.identity.access_keys import (
     AccessKeySecret,
     InvalidAccessKey,
     check_access_key,
     generate_access_key,
 )
-from keycluster.node.identity.pki import to_pem
-from keycluster.node.identity.recovery_key import NewRecoveryKey
-from keycluster.node.membership.bootstrap import FoundedRegion, found_region
-from keycluster.node.membership.endpoint_node import EndpointNode
-from keycluster.node.membership.restoring import RestoreFailed
-from keycluster.node.seals.sealing import SealError, open_secrets
-from keycluster.node.seals.source import open_seal
-from keycluster.node.settings.toml_file import ConfigError
-from keycluster.node.storage.data_directory import MARK_NAME, DirectoryTaken, holds_node
+from keycluster.node.kms.upkeep.membership.bootstrap import FoundedRegion, found_region
+from keycluster.node.kms.upkeep.membership.endpoint_node import EndpointNode
+from keycluster.node.kms.upkeep.membership.restoring import RestoreFailed
 
 EXPECTED: Final = (
     DirectoryTaken,
@@ -63,6 +63,7 @@ class _PartialEndpoints(msgspec.Struct):
     secret_access_key: str
     ca_file: str
 
+    @override
     def __repr__(self) -> str:
         return f"_PartialEndpoints(regions={sorted(self.regions)}, account={self.account!r})"
 

@@ -10,7 +10,7 @@ from keycluster.cli.common.environment_file import read_environment_file
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.questions import Dialogue
 from keycluster.cluster.environment import BUCKET_VARIABLES, CA_PATHS, ROUTE, bucket_variables
-from keycluster.node.system.variables import CREDENTIALS, SESSION_TOKEN, overridden
+from keycluster.node.common.system.variables import CREDENTIALS, SESSION_TOKEN, overridden
 
 _HEAD: Final = """\
 # The environment of keycluster.service. It has secrets.

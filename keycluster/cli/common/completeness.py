@@ -10,7 +10,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Final
+from typing import Final, override
 
 from keycluster.cli.common.output import CommandFailed, DetailedFailure
 from keycluster.cluster.command_failure import INTERRUPTED
@@ -26,6 +26,7 @@ class Incomplete(DetailedFailure):
         super().__init__(message, {"omissions": omissions}, code="Incomplete", status=1)
         self.omissions = omissions
 
+    @override
     def lines(self) -> Iterator[str]:
         return (f"keycluster: incomplete: {omission}" for omission in self.omissions)
 

@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Unpack
+from typing import Final, Unpack
+lazy import ssl
 
 import keycluster
 from keycluster.cli.common.arguments import real_number
@@ -14,11 +15,11 @@ from keycluster.cli.common.collector import collector_paused
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.common.traits import Traits
 from keycluster.client.default_messages import default_message
-
-if TYPE_CHECKING:
-    from keycluster import Credentials, Endpoints, KeyClient
-    from keycluster.cluster.wire.errors import KmsError
-
+lazy from keycluster import Credentials, Endpoints, KeyClient
+lazy from keycluster.cli.common.approving_client import ApprovingClient
+lazy from keycluster.cli.common.event_loop import run_on_asyncio
+lazy from keycluster.client.endpoints import read_endpoints, read_region_names
+lazy from keycluster.cluster.wire.errors import KmsError
 
 ENDPOINTS_FILE = "endpoints.json"  # In the directory of a `keycluster dev` region.
 ENDPOINTS_VARIABLE = "KEYCLUSTER_ENDPOINTS"
@@ -121,8 +122,6 @@ def endpoints_file(options: argparse.Namespace) -> Path:
 
 def read_region(path: Path, region: str | None) -> Endpoints:
     """Reads one region from an endpoints file. Raises CommandFailed."""
-    from keycluster.client.endpoints import read_endpoints
-
     try:
         return read_endpoints(path, region)
     except FileNotFoundError as error:
@@ -148,8 +147,6 @@ def stored_access_key(endpoints: Endpoints) -> Credentials:
 
 def region_names(path: Path) -> list[str]:
     """The names of all regions in an endpoints file. Raises CommandFailed."""
-    from keycluster.client.endpoints import read_region_names
-
     read_region(path, None)  # Raises CommandFailed if the file is missing or malformed.
     return list(read_region_names(path))
 
@@ -181,8 +178,6 @@ def client_for(
     audit trail. `build` replaces the class `KeyClient`.
     """
     _import_client()
-    import ssl
-
     for other in (*fallback_regions, *failover_regions):
         client_for(other, seconds_max)  # Names the right file if its CA certificate is unusable.
     try:
@@ -208,12 +203,16 @@ def client_for(
 @cache
 def _import_client() -> None:
     with collector_paused():
-        import keycluster.client.key_client  # noqa: F401
+        import keycluster.client.key_client  # noqa: F401, PLC0415
 
 
 def with_client[T](options: argparse.Namespace, act: Callable[[KeyClient], Awaitable[T]]) -> T:
     """Runs `act` with a connected client. Raises CommandFailed for all expected errors."""
-    own = read_region(endpoints_file(options), options.region)
+    path = endpoints_file(options)
+    _import_client()  # Reading the file would import a part of it, with the collector running.
+    own = getattr(options, "piped_endpoints", None) or read_region(path, options.region)
+    if not path.is_file():  # A pipe can be read only once.
+        options.piped_endpoints = own
     region = client_for(
         own, options.timeout, fallback_regions=_fallback_regions(options, own.region), build=_approving(options)
     )
@@ -229,9 +228,6 @@ def _approving(options: argparse.Namespace) -> Callable[..., KeyClient] | None:
     """Returns the constructor of a client that waits for approvals, if the command has the option --approvals."""
     if "approvals" not in options:
         return None
-    _import_client()
-    from keycluster.cli.common.approving_client import ApprovingClient
-
     return partial(ApprovingClient, approvals=options.approvals)
 
 
@@ -246,8 +242,6 @@ def _fallback_regions(options: argparse.Namespace, own: str) -> list[Endpoints]:
 def run_calls[T](run: Callable[[], Awaitable[T]]) -> T:
     """Runs an async function that calls a region, on asyncio. Raises CommandFailed for all expected errors."""
     _import_client()
-    from keycluster.cli.common.event_loop import run_on_asyncio
-
     with reporting_call_errors():
         return run_on_asyncio(run)
 

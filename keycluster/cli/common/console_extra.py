@@ -9,4 +9,4 @@ LINK_CODE_VARIABLE: Final = "KEYCLUSTER_CONSOLE_LINK_CODE"
 
 
 def has_console_extra() -> bool:
-    return all(find_spec(name) for name in ("starlette", "hypercorn", "jinja2", "httpx"))
+    return all(find_spec(name) for name in ("starlette", "hypercorn", "jinja2"))

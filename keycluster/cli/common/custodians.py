@@ -145,7 +145,7 @@ def _age_key(path: Path, line: str) -> Custodian | None:
         return None
     material = key  # Only a plugin can decode its own keys.
     if native := re.fullmatch(f"age1([{_BECH32}]{{52}})[{_BECH32}]{{6}}", key):
-        material = _x25519_material(base64.b32decode(native[1].translate(_BECH32_TO_BASE32) + "===="))
+        material = _x25519_material(base64.b32decode(native[1].translate(_BECH32_TO_BASE32), padded=False))
     return Custodian(path, key.encode(), is_openpgp=False, fingerprint=key, name="", material=frozenset({material}))
 
 
@@ -166,7 +166,7 @@ def _ssh_key(path: Path, line: str) -> Custodian | None:
     # `age` gets this instead of the file, so that it can't find a key that wasn't compared.
     encoded = key.public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH)
     digest = hashlib.sha256(base64.b64decode(encoded.split()[1])).digest()
-    fingerprint = f"{kind} SHA256:{base64.b64encode(digest).decode().rstrip('=')}"
+    fingerprint = f"{kind} SHA256:{base64.b64encode(digest, padded=False).decode()}"
     name = "".join(fields[1:])
     return Custodian(
         path, encoded, is_openpgp=False, fingerprint=fingerprint, name=name, material=frozenset({material})

@@ -7,10 +7,10 @@ from typing import Any
 
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import write_file
-from keycluster.node.membership.endpoint_node import EndpointNode
+from keycluster.node.kms.upkeep.membership.endpoint_node import EndpointNode
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class Endpoints:
     """The content of an endpoints file."""
 
@@ -21,9 +21,6 @@ class Endpoints:
     ca_file: str
     hsm: dict[str, Any] | None = None
     """The dedicated HSM nodes on this machine, if any."""
-
-    def __repr__(self) -> str:
-        return f"Endpoints(regions={sorted(self.regions)}, account={self.account})"
 
 
 def write_endpoints(

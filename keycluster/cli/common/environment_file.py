@@ -3,16 +3,17 @@
 import os
 from pathlib import Path
 
-from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.output import failing_on
 from keycluster.client import system
-from keycluster.node.daemon.service_variables import replace_environment
-from keycluster.node.system.variables import (
+from keycluster.node.common.daemon.service_variables import replace_environment
+from keycluster.node.common.system.variables import (
     EnvironmentFileUnusable,
     has_credentials,
     of_buckets,
     overridden,
     read_variables,
 )
+lazy from keycluster.node.common.daemon.users import as_editor, editor_of
 
 
 def use_bucket_variables(file: Path | None) -> None:
@@ -20,8 +21,6 @@ def use_bucket_variables(file: Path | None) -> None:
     if file is None:
         return
     if system.PLATFORM == "linux":
-        from keycluster.node.daemon.users import as_editor, editor_of  # Other systems lack its modules.
-
         with as_editor(file):  # That user could replace it with a link to one of root's files.
             given = read_environment_file(file)
         if editor_of(file) is not None and not has_credentials(given):
@@ -33,7 +32,5 @@ def use_bucket_variables(file: Path | None) -> None:
 
 def read_environment_file(path: Path) -> dict[str, str]:
     """Raises CommandFailed, which quotes no value."""
-    try:
+    with failing_on(EnvironmentFileUnusable):
         return read_variables(path)
-    except EnvironmentFileUnusable as error:
-        raise CommandFailed(str(error)) from None

@@ -6,8 +6,11 @@ from enum import Enum
 from pathlib import Path
 from typing import BinaryIO, Final
 
+lazy from cryptography import x509
+
 from keycluster.host.files import read_file
 from keycluster.host.text import read_text
+lazy from keycluster.client.envelope.decryptor import is_message
 
 TEXT_BYTES_MAX: Final = 1 << 20
 """The size limit for a file to be recognised as one of Keycluster's text files."""
@@ -71,8 +74,6 @@ def kind_of(path: Path) -> FileKind:
 
 def kind_of_content(file: BinaryIO) -> FileKind:
     """The kind of a seekable file, as far as its content shows it. Raises OSError."""
-    from keycluster.client.envelope.decryptor import is_message
-
     start = file.read(TEXT_BYTES_MAX + 1)
     if not start:
         return FileKind.EMPTY
@@ -105,8 +106,6 @@ def _kind_of_text(text: str) -> FileKind:
 
 
 def _is_authority(pem: str) -> bool:
-    from cryptography import x509
-
     try:
         subject = x509.load_pem_x509_certificate(pem.encode()).subject.rfc4514_string()
     except ValueError, x509.InvalidVersion:

@@ -18,9 +18,10 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from io import BufferedReader
 from pathlib import Path
 from types import FrameType
-from typing import Any, BinaryIO, Final
+from typing import Any, Final, override
 
 from keycluster.cli.common.arguments import STANDARD_STREAM
 from keycluster.cli.common.file_kinds import IRREPLACEABLE, KEY_FILE_BYTES, FileKind, kind_of, kind_of_content
@@ -46,6 +47,7 @@ class Target(io.FileIO):
         self._shown = shown
         self._written = self._written_back = 0
 
+    @override
     def write(self, content: Any, /) -> int:
         left = memoryview(content)
         try:
@@ -68,7 +70,7 @@ class Target(io.FileIO):
             return False
 
 
-def open_source(path: Path) -> BinaryIO:
+def open_source(path: Path) -> BufferedReader:
     """Opens a file to read. Raises CommandFailed."""
     if path is STANDARD_STREAM and sys.stdin is None:
         raise CommandFailed("standard input is closed")
@@ -138,16 +140,10 @@ def written(
 
 
 def write_file(
-    path: Path,
-    content: bytes,
-    *,
-    replaces: FileKind | None,
-    force: bool | None = None,
-    is_public: bool = False,
-    is_secret: bool = False,
+    path: Path, content: bytes, *, replaces: FileKind | None, is_public: bool = False, is_secret: bool = False
 ) -> None:
     """Writes a complete file through `written`. Raises CommandFailed or OSError."""
-    with written(path, replaces=replaces, force=force, is_public=is_public, is_secret=is_secret) as file:
+    with written(path, replaces=replaces, is_public=is_public, is_secret=is_secret) as file:
         file.write(content)
 
 

@@ -15,17 +15,17 @@ import trio
 
 from keycluster.cli.common.approval_files import collect_approvals
 from keycluster.cli.common.completeness import require_complete
-from keycluster.cli.common.output import CommandFailed, Output, printable, reason
+from keycluster.cli.common.output import CommandFailed, Output, failing_on, printable, reason
 from keycluster.cli.common.secret_input import read_secret_variants
 from keycluster.cluster.crypto.approvals import ApprovalFailed
 from keycluster.cluster.environment import Disk, Environment, FolderInUse
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal, HsmRequest
-from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
-from keycluster.node.hsm.officer.journal import JOURNAL_NAME, Event, JournalEntry, append_entry, copy_journal, entry_for
-from keycluster.node.hsm.officer.link import OfficerHooks
-from keycluster.node.hsm.officer.rotation import settle_proposal
+from keycluster.node.common.hsm_protocol.link_client import LinkLost
+from keycluster.node.common.seals.sealing import SealError, new_passphrase_seal
+from keycluster.node.common.settings.toml_file import ConfigError
+from keycluster.node.common.system.environment import real_environment
 from keycluster.node.hsm.tenant import (
     OFFICER_NAME,
     KnownCluster,
@@ -39,10 +39,10 @@ from keycluster.node.hsm.tenant import (
     write_tenant,
 )
 from keycluster.node.hsm.token.interface import TokenError
-from keycluster.node.hsm_protocol.link_client import LinkLost
-from keycluster.node.seals.sealing import SealError, new_passphrase_seal
-from keycluster.node.settings.toml_file import ConfigError
-from keycluster.node.system.environment import real_environment
+from keycluster.officer import Officer, OfficerFailed, Outcome
+from keycluster.officer.journal import JOURNAL_NAME, Event, JournalEntry, append_entry, copy_journal, entry_for
+from keycluster.officer.link import OfficerHooks
+from keycluster.officer.rotation import settle_proposal
 
 LOCK_NAME: Final = "officer.lock"
 LOCK_S_MAX: Final = 30.0
@@ -202,11 +202,9 @@ class OfficerSession:
         """The nanoseconds by which the fastest member's clock is ahead of this one."""
         passphrases = read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION)
         self._passphrase = self._next_passphrase = passphrases[0]
-        try:
+        with failing_on(TenantMissing):
             self._sealed = self._environment.disk.read(self._folder / OFFICER_NAME)
             self.tenant = unlock_tenant(self._folder, passphrases, disk=self._environment.disk)
-        except TenantMissing as error:
-            raise CommandFailed(str(error)) from None
 
     def run[T](self, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]], *, settles: bool = True) -> T:
         """Runs `act`, and saves the current member list. Raises CommandFailed.
@@ -245,10 +243,8 @@ class OfficerSession:
 
     def change_passphrase(self, passphrase: str) -> None:
         """Sets the passphrase for `finish_rotation`, so that an interrupted command can be repeated unchanged."""
-        try:
+        with failing_on(SealError):
             new_passphrase_seal(passphrase.encode(), entropy=self._environment.entropy)
-        except SealError as error:
-            raise CommandFailed(str(error)) from None
         self._next_passphrase = passphrase
 
     def save(self, tenant: Tenant) -> None:

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Final
 
 from keycluster.cli.common.output import CommandFailed
-from keycluster.node.system.installation import PACKAGE_DIRECTORY, is_packaged
+from keycluster.node.common.system.installation import PACKAGE_DIRECTORY, is_packaged
+lazy from keycluster.node.kms.startup.systemd import is_booted, unit_file
 
 TEMPLATES: Final = (
     "keycluster.service",
@@ -27,13 +28,10 @@ SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/b
 HOMES: Final = ("/home", "/root", "/run/user")
 _HIDDEN_BY_UNITS: Final = (*HOMES, "/tmp", "/var/tmp")  # noqa: S108  # Only compared.
 PACKAGE_PROGRAM: Final = "/usr/bin/keycluster"
-_PROGRAM_IN_TEMPLATES: Final = "/opt/keycluster/bin/keycluster"
 
 
 def service_of(config: Path) -> str | None:
     """Returns the systemd service that runs the node or HSM node with this configuration, if there is one."""
-    from keycluster.node.startup.systemd import is_booted, unit_file
-
     name = _SERVICES.get(config.absolute())
     return name if name and is_booted() and unit_file(f"{name}.service") else None
 
@@ -55,13 +53,12 @@ def lasting_python() -> str:
     return str(PACKAGE_DIRECTORY / "current/bin/python") if is_packaged() else sys.executable
 
 
-def template(name: str, *, program: str | None = None) -> str:
-    """Returns one of `TEMPLATES`. A unit runs `program`, or by default this installation."""
-    if program is None:
-        script = Path(sys.executable).with_name("keycluster")
-        words = [str(script)] if script.exists() else [sys.executable, "-P", "-m", "keycluster"]
-        program = PACKAGE_PROGRAM if is_packaged() else " ".join(map(unit_word, words))
-    return (Path(__file__).parents[2] / "templates" / name).read_text().replace(_PROGRAM_IN_TEMPLATES, program)
+def template(name: str) -> str:
+    """Returns one of `TEMPLATES`. A unit runs this installation."""
+    text = (Path(__file__).parents[2] / "templates" / name).read_text()
+    script = Path(sys.executable).with_name("keycluster")
+    words = [str(script)] if script.exists() else [sys.executable, "-P", "-m", "keycluster"]
+    return text if is_packaged() else text.replace(PACKAGE_PROGRAM, " ".join(map(unit_word, words)))
 
 
 def unit_word(text: str) -> str:

@@ -5,14 +5,12 @@ AWS's names are accepted in any case and with - or _. Some also have the short n
 
 import argparse
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keycluster.cli.common.output import CommandFailed, when
 from keycluster.cluster import key_specs
 from keycluster.cluster.key_specs import KEY_SPECS, LACKING, Family
-
-if TYPE_CHECKING:
-    from keycluster.cluster.wire.operations import KeyMetadata
+lazy from keycluster.cluster.wire.operations import KeyMetadata
 
 EXTERNAL: Final = "EXTERNAL"
 SHORT_SPECS: Final = {

@@ -3,16 +3,15 @@
 import argparse
 import re
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import keycluster
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import CommandFailed
 from keycluster.client.related_keys import is_alias
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.operations import AliasListEntry, CustomKeyStoresListEntry
+lazy from keycluster import KeyClient
+lazy from keycluster.client.aliases import ALIASES_PER_PAGE, PERMISSIONS_TEXT, resolve_alias
+lazy from keycluster.cluster.wire.operations import AliasListEntry, CustomKeyStoresListEntry
 
 KEY_HELP: Final = "key id, ARN, alias or alias ARN"
 
@@ -38,8 +37,6 @@ async def key_id_of(client: KeyClient, key: str) -> str:
     """
     if not is_alias(key):
         return key
-    from keycluster.client.aliases import PERMISSIONS_TEXT, resolve_alias
-
     try:
         return await resolve_alias(client, key)
     except keycluster.errors.AccessDeniedException as denied:
@@ -48,8 +45,6 @@ async def key_id_of(client: KeyClient, key: str) -> str:
 
 async def all_aliases(client: KeyClient, key_id: str | None = None) -> list[AliasListEntry]:
     """The aliases in the caller's account, or those of one key."""
-    from keycluster.client.aliases import ALIASES_PER_PAGE
-
     pages = client.paginate(client.list_aliases, key_id=key_id, limit=ALIASES_PER_PAGE)
     return [alias async for page in pages for alias in page.aliases]
 

@@ -1,18 +1,12 @@
 """Fetches and formats the state of the links to other regions."""
 
-from typing import TYPE_CHECKING
-
 from keycluster.cli.common.output import printable
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import RegionLink
+lazy from keycluster import KeyClient, errors
+lazy from keycluster.cluster.wire.admin import RegionLink
 
 
 async def links_at_leader(client: KeyClient) -> tuple[RegionLink, ...]:
     """Lists the links at the leader, which knows whether they are connected, or else at any node."""
-    from keycluster import errors
-
     links, status = (await client.list_region_links()).links, await client.node_status()
     if not links or status.leader in (None, status.node_id):
         return status.links

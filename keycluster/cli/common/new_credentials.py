@@ -9,6 +9,7 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -16,8 +17,11 @@ from keycluster.cli.common.addresses import aws_endpoint, current_entry
 from keycluster.cli.common.connection import endpoints_file, read_region, with_client
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
+lazy from keycluster.cli.common.file_kinds import FileKind
+lazy from keycluster.cli.common.files import written
+lazy from keycluster.client.endpoints import read_json
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # A dataclass evaluates its fields' annotations, which would trigger a lazy import.
     from keycluster import KeyClient
     from keycluster.cluster.wire import admin, iam
 
@@ -25,7 +29,7 @@ SECRET_BYTES_MAX: Final = 8_192
 """Disk space to reserve for an access key with its session token."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class NewCredentials:
     answer: Any
     """The region's response, for --json."""
@@ -75,9 +79,6 @@ class NewCredentials:
             revoke_command=f"iam access-key delete {key} --user {user}",
         )
 
-    def __repr__(self) -> str:
-        return f"NewCredentials({self.access_key_id})"
-
 
 def add_file_options(parser: argparse.ArgumentParser) -> None:
     files = parser.add_mutually_exclusive_group()
@@ -116,17 +117,25 @@ def _print(options: argparse.Namespace, output: Output, create: Callable[[], New
     _print_note(made, output)
 
 
-def _save(path: Path, options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
-    from keycluster.cli.common.file_kinds import FileKind
-    from keycluster.cli.common.files import written
-
-    render = _endpoints if options.save else _variables
+def save_new(
+    path: Path,
+    options: argparse.Namespace,
+    create: Callable[[], NewCredentials],
+    render: Callable[[NewCredentials], str],
+) -> NewCredentials:
+    """Calls `create` once the file is open, and revokes the key if it can't be saved. Call it `uninterrupted`."""
     # Rendering now raises any error before the key exists.
-    size = len(render(NewCredentials(None, "", ""), options)) + SECRET_BYTES_MAX
+    size = len(render(NewCredentials(None, "", ""))) + SECRET_BYTES_MAX
     with ExitStack() as delivery, written(path, replaces=FileKind.EMPTY, is_secret=True, reserve=size) as file:
         made = create()
         delivery.enter_context(_delivering(made, options))  # It also covers the sync and the naming of the file.
-        file.write(render(made, options).encode())
+        file.write(render(made).encode())
+    return made
+
+
+def _save(path: Path, options: argparse.Namespace, output: Output, create: Callable[[], NewCredentials]) -> None:
+    render = EndpointsTemplate(options, path.parent).render if options.save else partial(_variables, options=options)
+    made = save_new(path, options, create, render)
     summary = {"AccessKeyId": made.access_key_id, "Endpoints" if options.save else "Variables": str(path)}
     about = f" of account {made.account}" if made.account else ""
     if made.expires is not None:
@@ -152,24 +161,29 @@ def _delivering(made: NewCredentials, options: argparse.Namespace) -> AbstractCo
     return revoked_unless_delivered(f"access key {made.access_key_id}", revoke, by_hand="; ".join(remedies))
 
 
-def _endpoints(made: NewCredentials, options: argparse.Namespace) -> str:
-    """Renders an endpoints file with the region's current addresses and the new access key."""
-    from keycluster.client.endpoints import read_json
+class EndpointsTemplate:
+    """Renders endpoints files for a directory, with the region's current addresses. It asks the region only once."""
 
-    path = endpoints_file(options)
-    ca_file = Path(read_region(path, None).ca_file).absolute()
-    is_beside = ca_file.parent == options.save.absolute().parent
-    own = read_json(path)
-    content = {
-        "regions": own["regions"] | {read_region(path, options.region).region: current_entry(options)},
-        "account": made.account or own.get("account"),
-        "access_key_id": made.access_key_id,
-        "secret_access_key": made.secret_access_key,
-        "session_token": made.session_token,
-        "expires": made.expires,
-        "ca_file": ca_file.name if is_beside else str(ca_file),
-    }
-    return json.dumps({name: value for name, value in content.items() if value}, indent=2) + "\n"
+    def __init__(self, options: argparse.Namespace, directory: Path) -> None:
+        path = endpoints_file(options)
+        ca_file = Path(read_region(path, None).ca_file).absolute()
+        own = read_json(path)
+        self._regions = own["regions"] | {read_region(path, options.region).region: current_entry(options)}
+        self._account = own.get("account")
+        self._ca_file = ca_file.name if ca_file.parent == directory.absolute() else str(ca_file)
+        self.bytes_max = len(self.render(NewCredentials(None, "", ""))) + SECRET_BYTES_MAX
+
+    def render(self, made: NewCredentials) -> str:
+        content = {
+            "regions": self._regions,
+            "account": made.account or self._account,
+            "access_key_id": made.access_key_id,
+            "secret_access_key": made.secret_access_key,
+            "session_token": made.session_token,
+            "expires": made.expires,
+            "ca_file": self._ca_file,
+        }
+        return json.dumps({name: value for name, value in content.items() if value}, indent=2) + "\n"
 
 
 def _variables(made: NewCredentials, options: argparse.Namespace) -> str:

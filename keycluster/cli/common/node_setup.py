@@ -3,36 +3,27 @@
 import argparse
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from keycluster.cli.common.output import CommandFailed
-
-if TYPE_CHECKING:
-    from keycluster.cluster.environment import Environment
-    from keycluster.node.config import NodeConfig
-    from keycluster.node.system.hardening import Hardening
-
+from keycluster.cli.common.output import CommandFailed, failing_on
+lazy from keycluster.cluster.environment import Environment
+lazy from keycluster.node.common.daemon.users import Identity  # Only Linux has its modules.
+lazy from keycluster.node.common.settings.toml_file import ConfigError
+lazy from keycluster.node.common.system.environment import real_environment
+lazy from keycluster.node.common.system.hardening import Hardening, harden
+lazy from keycluster.node.kms.config import NodeConfig, load_config
 
 DEFAULT_ACCOUNT = "123456789012"
 
 
 def hardened() -> Hardening:
-    """Hardens this process before it loads any secret. Raises CommandFailed."""
-    from keycluster.node.system.hardening import harden  # Before the import of any module that handles secrets.
-
+    """Hardens this process before it loads any secret, or a module that handles one. Raises CommandFailed."""
     return harden()
 
 
 def config_and_environment(options: argparse.Namespace) -> tuple[NodeConfig, Environment]:
     """Loads the configuration that --config names, and creates the real environment. Raises CommandFailed."""
-    from keycluster.node.config import load_config
-    from keycluster.node.settings.toml_file import ConfigError
-    from keycluster.node.system.environment import real_environment
-
-    try:
+    with failing_on(ConfigError):
         return load_config(options.config), real_environment()
-    except ConfigError as error:
-        raise CommandFailed(str(error)) from None
 
 
 def check_owner(data: Path) -> None:
@@ -46,8 +37,6 @@ def become_owner(data: Path) -> None:
 
     The owner can edit the configuration, so the programs that it names must not run as root.
     """
-    from keycluster.node.daemon.users import Identity  # Other systems lack its modules.
-
     found = data.stat()
     if os.geteuid() == 0 and found.st_uid != 0:
         Identity.of_owner(found).become_permanently()

@@ -13,6 +13,9 @@ SUMMARIES: Final = {
     "console": "serve the web console",
     "env": "print environment variables or a profile for AWS's SDKs and tools",
     "completion": "print a shell completion script",
+    "login": "sign on at your identity provider, and choose a role or scope",
+    "logout": "end your login and its sessions",
+    "whoami": "show who you are logged in as",
     "key": "create, inspect and manage KMS keys",
     "alias": "manage key aliases",
     "data": "encrypt, decrypt, sign and verify",
@@ -20,6 +23,7 @@ SUMMARIES: Final = {
     "grant": "manage grants on a key",
     "account": "open, restrict, suspend and close accounts, and review access",
     "access-key": "manage root and operator access keys",
+    "operator": "let people sign on as operators, list them and revoke them",
     "service": "manage services that use keys on behalf of other accounts",
     "audit": "search and verify the audit trail, and report usage",
     "region": "create, restore, link and administer regions",
@@ -30,6 +34,7 @@ SUMMARIES: Final = {
     "backup": "back up a region, or verify a backup",
     "recovery-key": "manage the recovery key, which decrypts backups",
     "kubernetes": "encrypt Secrets, and set up the Helm chart's pods",
+    "theft": "recover from the theft of a node or an operator's key",
     "hsm": "run and administer dedicated HSM nodes",
     "key-store": "manage custom key stores backed by your HSM cluster",
     "test": "benchmark Keycluster, or search it for bugs",
@@ -46,4 +51,17 @@ def noun(
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             return action
+    return parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+
+
+def add_group(
+    parent: argparse._SubParsersAction[argparse.ArgumentParser],
+    name: str,
+    help_text: str,
+    *,
+    description: str | None = None,
+    **traits: Unpack[Traits],
+) -> argparse._SubParsersAction[argparse.ArgumentParser]:
+    """Adds a word that only groups commands, such as `link` in `region link`. Returns its subcommands."""
+    parser = parent.add_parser(name, help=help_text, description=description, **traits)
     return parser.add_subparsers(title="commands", metavar="COMMAND", required=True)

@@ -27,7 +27,7 @@ from keycluster.cli.common.approval_files import (
 from keycluster.cli.common.confirmation import confirm, has_terminal
 from keycluster.cli.common.file_kinds import SEALED_MAGIC, FileKind
 from keycluster.cli.common.files import written
-from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cli.common.output import CommandFailed, Output, failing_on, printable, when
 from keycluster.cli.common.secret_input import read_secret
 from keycluster.cli.common.text_files import read_bytes
 from keycluster.cluster.crypto.approvals import (
@@ -51,9 +51,15 @@ from keycluster.cluster.wire.approvals import (
     Quorum,
 )
 from keycluster.host.text import read_text
-from keycluster.node.identity.pki import new_private_key
-from keycluster.node.seals.sealing import SealError, new_passphrase_seal, open_bytes, passphrase_seal_for, seal_bytes
-from keycluster.node.system.environment import RealClock, RealEntropy
+from keycluster.node.common.identity.pki import new_private_key
+from keycluster.node.common.seals.sealing import (
+    SealError,
+    new_passphrase_seal,
+    open_bytes,
+    passphrase_seal_for,
+    seal_bytes,
+)
+from keycluster.node.common.system.environment import RealClock, RealEntropy
 from keycluster.reports.kept_settings import kept
 
 KEY_QUESTION: Final = "Passphrase of your officer's key"
@@ -69,12 +75,10 @@ def new_key(options: argparse.Namespace, output: Output) -> None:
     ):
         passphrase = read_secret(options.passphrase_file, KEY_QUESTION, confirm=True).encode()
         private_key = new_private_key(entropy)
-        try:
+        with failing_on(SealError):
             private_file.write(
                 seal_bytes(private_key, new_passphrase_seal(passphrase, entropy=entropy), entropy=entropy)
             )
-        except SealError as error:
-            raise CommandFailed(str(error)) from None
         public_key = load_der_private_key(private_key, None).public_key()
         public_file.write(public_key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
     mark = fingerprint(public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
@@ -113,10 +117,8 @@ def approve(options: argparse.Namespace, output: Output) -> None:
     if not options.yes:
         require_confirmation("Approve this?", otherwise="nothing was approved")
     key = _private_key(options.key, options.passphrase_file)
-    try:
+    with failing_on(ApprovalFailed):
         name = officer_name(public_der(key.public_key()), request)
-    except ApprovalFailed as error:
-        raise CommandFailed(str(error)) from None
     path = options.out or options.request.with_name(f"{request_id(request)}-{name}{APPROVAL_SUFFIX}")
     write_signed_file(path, sign_approval(request, key))
     output.result(

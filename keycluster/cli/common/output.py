@@ -2,15 +2,39 @@
 
 import json
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 from unicodedata import east_asian_width
+lazy import csv
+
+lazy import msgspec
 
 from keycluster.cluster.command_failure import CommandFailed, print_failure, printable, reason
+lazy from keycluster.reports.csv_cells import csv_cell
 
-__all__ = ["CommandFailed", "DetailedFailure", "Output", "printable", "reason", "when"]
+__all__ = [
+    "CommandFailed",
+    "DetailedFailure",
+    "Output",
+    "Section",
+    "failing_on",
+    "iso_time",
+    "print_csv",
+    "printable",
+    "reason",
+    "when",
+]
+
+
+@contextmanager
+def failing_on(*expected: type[Exception]) -> Iterator[None]:
+    """Turns the `expected` exceptions into CommandFailed, with the same message."""
+    try:
+        yield
+    except expected as error:
+        raise CommandFailed(str(error)) from None
 
 
 class DetailedFailure(CommandFailed):
@@ -26,6 +50,16 @@ class DetailedFailure(CommandFailed):
         yield f"keycluster: {': '.join(filter(None, (self.code, self.message)))} ({counts})"
         if self.hint:
             yield f"  hint: {self.hint}"
+
+
+class Section(NamedTuple):
+    """One of a command's several tables."""
+
+    columns: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    if_empty: str
+    """The line that replaces a table without rows, and its footer."""
+    footer: str = ""
 
 
 class Output:
@@ -50,6 +84,12 @@ class Output:
         for line in _aligned(columns, rows, bold=sys.stdout.isatty()):
             print(line)
 
+    def sections(self, *sections: Section) -> None:
+        """Prints tables for people, with an empty line between them."""
+        for place, (columns, rows, if_empty, footer) in enumerate(sections):
+            lines = [*_aligned(columns, rows, bold=sys.stdout.isatty()), printable(footer)] if rows else [if_empty]
+            print(*[""] * bool(place), *filter(None, lines), sep="\n")
+
     def error(self, failure: CommandFailed) -> None:
         if not isinstance(failure, DetailedFailure):
             print_failure(failure, as_json=self.json)
@@ -60,6 +100,12 @@ class Output:
             print(json.dumps({"error": failure.message, "code": failure.code, **failure.details}), file=sys.stderr)
         else:
             print(*map(printable, failure.lines()), sep="\n", file=sys.stderr)
+
+
+def print_csv(rows: Iterable[Iterable[object]]) -> None:
+    """No cell can become a spreadsheet's formula."""
+    if sys.stdout is not None:  # Standard output may be closed.
+        csv.writer(sys.stdout, lineterminator="\n").writerows(map(csv_cell, row) for row in rows)
 
 
 def _aligned(columns: Sequence[str], rows: Sequence[Sequence[str]], *, bold: bool) -> Iterator[str]:
@@ -83,8 +129,6 @@ def _width(text: str) -> int:
 
 def _plain(value: Any) -> Any:
     """Converts to JSON types. Responses get AWS's field names, bytes become Base64 and times Unix seconds."""
-    import msgspec  # Slow to import, and `--help` needs none.
-
     if isinstance(value, Mapping):
         return {name: _plain(member) for name, member in value.items()}
     if isinstance(value, msgspec.Struct):
@@ -92,6 +136,10 @@ def _plain(value: Any) -> Any:
     if isinstance(value, (list, tuple)):
         return [_plain(member) for member in value]
     return value
+
+
+def iso_time(unix_seconds: float) -> str:
+    return datetime.fromtimestamp(unix_seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def when(unix_seconds: float | None) -> str:

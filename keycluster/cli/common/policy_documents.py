@@ -4,15 +4,17 @@ import json
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cli.common.text_files import read_text_file
 from keycluster.cluster.wire.arn import Arn
 from keycluster.host.text import name_of
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.policies import PolicyKind
+lazy from keycluster.cluster.schema.iam.services import linked_role_arn
+lazy from keycluster.cluster.types import AccountId
+lazy from keycluster.console.policy_risks import condition_warnings
 
 POLICY_BYTES_MAX: Final = 131_072  # Allows for a policy of 32 KiB in UTF-16 or with CRLF line endings.
 VERSION: Final = "2012-10-17"
@@ -28,7 +30,9 @@ def read_document(path: Path) -> str:
         json.loads(text)
     except json.JSONDecodeError as error:
         raise _at_fault(path, error) from None
-    except (ValueError, RecursionError) as error:
+    except RecursionError:
+        raise CommandFailed(f"{path}: the JSON is nested too deeply") from None
+    except ValueError as error:
         raise CommandFailed(f"{path}: {error}") from None
     if found := _OUTSIDE_LATIN_1.search(text):
         raise _at_fault(path, json.JSONDecodeError("A policy may have only Latin-1 characters", text, found.start()))
@@ -46,9 +50,6 @@ async def warn_of_unknown_keys(client: KeyClient | None, text: str, kind: Litera
 
     `client` is None if the policy is stored in another region.
     """
-    from keycluster.cluster.policies import PolicyKind
-    from keycluster.console.policy_risks import condition_warnings
-
     for warning in await condition_warnings(client, text, PolicyKind[kind]):
         print(f"warning: {printable(warning)}", file=sys.stderr)
 
@@ -101,8 +102,5 @@ async def whole_arn(client: KeyClient, who: str) -> str:
         return who
     partition, account = await whose_account(client)
     if who.startswith("service/"):
-        from keycluster.cluster.schema.iam.services import linked_role_arn
-        from keycluster.cluster.types import AccountId
-
         return linked_role_arn(partition, AccountId(account), who.removeprefix("service/"))
     return f"arn:{partition}:iam::{account}:{who}"

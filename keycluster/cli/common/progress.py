@@ -3,13 +3,23 @@
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from contextlib import AbstractContextManager, contextmanager
+from typing import Final
+
+lazy from rich.console import Console
+lazy from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    MofNCompleteColumn,
+    Progress,
+    ProgressColumn,
+    TaskProgressColumn,
+    TextColumn,
+    TimeRemainingColumn,
+    TransferSpeedColumn,
+)
 
 from keycluster.cli.common.output import Output
-
-if TYPE_CHECKING:
-    from rich.progress import ProgressColumn
 
 Show = Callable[[int], None]
 """A progress callback. Takes the amount completed so far."""
@@ -25,8 +35,6 @@ def byte_progress(title: str, total: int | None, output: Output) -> Iterator[Sho
     if output.json or not sys.stderr.isatty():
         yield _show_nothing
         return
-    from rich.progress import DownloadColumn, TransferSpeedColumn  # Imported only here, because it is slow.
-
     with _bar(title, total, DownloadColumn(), TransferSpeedColumn()) as show:
         yield lambda done: show(done, total)
 
@@ -37,18 +45,21 @@ def file_progress(title: str, total: int | None, *, prints: bool) -> Iterator[Sh
     if not sys.stderr.isatty() or (prints and sys.stdout is not None and sys.stdout.isatty()):
         yield _show_nothing
         return
-    from rich.progress import MofNCompleteColumn, TimeRemainingColumn
-
     with _bar(title, total, MofNCompleteColumn(), TimeRemainingColumn()) as show:
         yield lambda done: show(done, total)
 
 
-@contextmanager
-def logged_file_progress(title: str, output: Output) -> Iterator[ShowWithTotal]:
-    """Shows progress in files. Without a terminal, as under `ssh` or `kubectl exec`, it prints lines instead."""
-    if sys.stderr.isatty():
-        from rich.progress import MofNCompleteColumn, TimeRemainingColumn
+def logged_file_progress(title: str, output: Output) -> AbstractContextManager[ShowWithTotal]:
+    return logged_progress(title, "files", output)
 
+
+@contextmanager
+def logged_progress(title: str, unit: str, output: Output, *, is_hidden: bool = False) -> Iterator[ShowWithTotal]:
+    """Shows progress as a count. Without a terminal, as under `ssh` or `kubectl exec`, it prints lines instead."""
+    if is_hidden:
+        yield lambda _done, _total: None
+        return
+    if sys.stderr.isatty():
         with _bar(title, None, MofNCompleteColumn(), TimeRemainingColumn()) as show:
             yield show
         return
@@ -58,7 +69,7 @@ def logged_file_progress(title: str, output: Output) -> Iterator[ShowWithTotal]:
         nonlocal printed
         if not output.json and time.monotonic() - printed >= LINE_EVERY_S:  # With --json, scripts parse stderr too.
             printed = time.monotonic()
-            print(f"{title}: {done:,} of {total:,} files", file=sys.stderr, flush=True)
+            print(f"{title}: {done:,} of {total:,} {unit}", file=sys.stderr, flush=True)
 
     yield print_line
 
@@ -69,8 +80,6 @@ def percent_progress(title: str, output: Output) -> Iterator[Show]:
     if output.json or not sys.stderr.isatty():
         yield _show_nothing
         return
-    from rich.progress import TaskProgressColumn, TimeRemainingColumn
-
     with _bar(title, 100, TaskProgressColumn(), TimeRemainingColumn()) as show:
         yield lambda done: show(done, 100)
 
@@ -81,9 +90,6 @@ def _show_nothing(_done: int) -> None:
 
 @contextmanager
 def _bar(title: str, total: int | None, *columns: ProgressColumn) -> Iterator[Callable[[int, int | None], None]]:
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn
-
     described = TextColumn("{task.description}")
     # By default rich would redirect standard output to the bar's terminal.
     with Progress(

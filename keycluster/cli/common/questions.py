@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.text_files import input_lines
-from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.common.settings.toml_file import ConfigError
 
 
 class Dialogue:

@@ -7,6 +7,7 @@ from typing import Final, Unpack
 
 from keycluster.cli.common.output import Output
 from keycluster.cli.common.traits import Traits
+lazy from keycluster.cli.common.officer_keys import approve, new_key
 
 APPROVE_DESCRIPTION: Final = (
     "Shows a request that another command has written, and signs it with your key. It needs no other credentials, and "
@@ -72,12 +73,8 @@ def _add_key_passphrase(parser: argparse.ArgumentParser) -> None:
 
 
 def _new_key(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.common.officer_keys import new_key
-
     new_key(options, output)
 
 
 def _approve(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.common.officer_keys import approve
-
     approve(options, output)

@@ -1,12 +1,16 @@
 """Asks a node whether it is ready, or sealed."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlsplit
+lazy import socket
+lazy import ssl
+lazy from contextlib import closing
+lazy from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
 from keycluster.cli.common.output import CommandFailed
-
-if TYPE_CHECKING:
-    from keycluster.node.settings.listeners import MetricsConfig
+lazy from keycluster.cluster.wire.nodes import SEALED_RESPONSE
+lazy from keycluster.node.common.settings.addresses import join_address, split_address
+lazy from keycluster.node.common.settings.listeners import MetricsConfig
 
 TIMEOUT_S: Final = 3.0
 SEALED_S_MAX: Final = 1.0
@@ -16,18 +20,12 @@ _LOOPBACK_FOR: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # On
 
 def monitoring_url(metrics: MetricsConfig) -> str:
     """Returns the URL of a node's monitoring port on its own machine."""
-    from keycluster.node.settings.addresses import join_address, split_address
-
     host, port = split_address(metrics.listen)
     return f"{'https' if metrics.tls else 'http'}://{join_address(_LOOPBACK_FOR.get(host, host), port)}"
 
 
 def check_ready(url: str) -> None:
     """Raises CommandFailed, with the reason, unless the node at this monitoring port is ready. Blocking."""
-    import ssl
-    from contextlib import closing
-    from http.client import HTTPConnection, HTTPException, HTTPSConnection
-
     try:
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname:
@@ -50,10 +48,6 @@ def check_ready(url: str) -> None:
 
 def is_sealed(host: str, port: int) -> bool:
     """Whether the node at this native port says that it waits for a seal. That isn't authenticated. Blocking."""
-    import socket
-
-    from keycluster.cluster.wire.nodes import SEALED_RESPONSE
-
     try:
         with socket.create_connection((_LOOPBACK_FOR.get(host, host), port), SEALED_S_MAX) as connection:
             connection.sendall(b"GET /ready HTTP/1.0\r\n\r\n")

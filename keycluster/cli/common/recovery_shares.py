@@ -9,21 +9,33 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from itertools import batched
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keycluster.cli.common.arguments import Noted
 from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cli.common.secret_places import check_clear_shares
 from keycluster.cli.common.text_files import input_lines, read_bytes
 from keycluster.host.text import read_text
-
-if TYPE_CHECKING:
-    from keycluster.cli.common.custodians import Custodian
-    from keycluster.cli.common.questions import Dialogue
-    from keycluster.cli.common.share_input import ShareCollector
-    from keycluster.cluster.environment import Entropy
-    from keycluster.node.identity.recovery_key import NewRecoveryKey, OpenRecoveryKey
+lazy from keycluster.cli.common.custodians import Custodian, is_encrypted, read_custodians
+lazy from keycluster.cli.common.files import write_new_files
+lazy from keycluster.cli.common.questions import Dialogue
+lazy from keycluster.cli.common.share_input import ShareCollector, ShareSplitter
+lazy from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
+lazy from keycluster.cluster.environment import Entropy
+lazy from keycluster.node.common.identity.recovery_key import (
+    SECRET_BYTES,
+    NewRecoveryKey,
+    OpenRecoveryKey,
+    derive_recovery_key,
+)
+lazy from keycluster.node.kms.upkeep.identity.recovery_shares import (
+    ShareOfOtherSet,
+    ShareRefused,
+    spelled_out,
+    split_secret,
+)
 
 DEFAULT_SHARES: Final = (3, 5)
 WORDS_IN_LINE: Final = 6
@@ -85,10 +97,6 @@ def new_recovery_key(
     `before_writing` gets the content of each file for --shares-to, by name, before the first is written.
     `after_printing` gets the words of each share.
     """
-    from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
-    from keycluster.node.identity.recovery_key import SECRET_BYTES, NewRecoveryKey, derive_recovery_key
-    from keycluster.node.identity.recovery_shares import split_secret
-
     threshold, count = options.shares
     secret = entropy.random_bytes(SECRET_BYTES)
     try:
@@ -132,9 +140,6 @@ def ask_for_recovery_key(files: list[Path], wanted: str) -> OpenRecoveryKey:
 
     `wanted` is the id of the key that the backup needs. Raises CommandFailed.
     """
-    from keycluster.cli.common.share_input import ShareCollector
-    from keycluster.node.identity.recovery_shares import ShareOfOtherSet, ShareRefused
-
     collector = ShareCollector(wanted)
     at_terminal = not files and sys.stdin is not None and sys.stdin.isatty()
     if at_terminal:
@@ -162,9 +167,6 @@ def ask_for_recovery_key(files: list[Path], wanted: str) -> OpenRecoveryKey:
 
 def _from_files(files: list[Path], problems: list[str]) -> Iterator[tuple[str, str]]:
     """Reads recovery shares from files, each with its file's name. Adds files without a share to `problems`."""
-    from keycluster.cli.common.custodians import is_encrypted
-    from keycluster.cli.common.share_input import ShareSplitter
-
     for path in files:
         try:
             content = read_text(read_bytes(path, "recovery shares", bytes_max=INPUT_BYTES_MAX), lenient=True)
@@ -180,8 +182,6 @@ def _from_files(files: list[Path], problems: list[str]) -> Iterator[tuple[str, s
 
 def _from_input(collector: ShareCollector, *, at_terminal: bool) -> Iterator[tuple[str, str]]:
     """Reads recovery shares from standard input, and numbers them."""
-    from keycluster.cli.common.share_input import ShareSplitter
-
     splitter, lines = ShareSplitter(), input_lines(bytes_max=INPUT_BYTES_MAX)
 
     def ask() -> str:
@@ -223,9 +223,6 @@ def _check_yes(answer: str) -> None:
 
 def _check_copy(shares: Sequence[str]) -> str:
     """Reads a share from the terminal as a restore would, and returns a line that says whether it is one of these."""
-    from keycluster.cli.common.share_input import ShareSplitter
-    from keycluster.node.identity.recovery_shares import ShareRefused, spelled_out
-
     splitter, lines = ShareSplitter(), input_lines(bytes_max=INPUT_BYTES_MAX)
 
     def ask() -> str:
@@ -249,8 +246,6 @@ def _print_shares(texts: list[str]) -> None:
 
 
 def _write_shares(files: dict[str, bytes], folder: Path, *, is_secret: bool) -> None:
-    from keycluster.cli.common.files import write_new_files
-
     if os.path.lexists(folder):
         raise CommandFailed(f"{folder} exists", hint="shares are only written to a new directory")
     write_new_files(folder, files, is_secret=is_secret)
@@ -262,8 +257,6 @@ def _print_recipients(custodians: list[Custodian]) -> None:
 
 
 def _custodians(public_keys: list[Path], count: int) -> list[Custodian]:
-    from keycluster.cli.common.custodians import read_custodians
-
     if public_keys and len(public_keys) != count:
         message = f"{count} shares need {count} --custodian options, not {len(public_keys)}"
         raise CommandFailed(message, hint="--shares M/N sets their number", status=2)
@@ -280,8 +273,7 @@ def _share_files(texts: list[str], custodians: list[Custodian]) -> dict[str, byt
 
 def _in_lines(share: str) -> str:
     words = [f"{number:2} {word:<10}" for number, word in enumerate(share.split(), start=1)]
-    lines = (words[at : at + WORDS_IN_LINE] for at in range(0, len(words), WORDS_IN_LINE))
-    return "\n".join("  ".join(line).rstrip() for line in lines)
+    return "\n".join("  ".join(line).rstrip() for line in batched(words, WORDS_IN_LINE))
 
 
 def _numbers(text: str) -> tuple[int, int]:

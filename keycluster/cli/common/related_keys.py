@@ -4,14 +4,12 @@ import argparse
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import keycluster
 from keycluster.cli.common.output import Output, printable
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import RelatedKeyEntry
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.wire.admin import RelatedKeyEntry
 
 PAGE_KEYS: Final = 1_000
 SHOWN_KEYS_MAX: Final = 20

@@ -6,16 +6,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 from keycluster.cli.common.output import reason
 from keycluster.client.endpoints import read_endpoints
 from keycluster.cluster.environment import Disk
-from keycluster.node.config import NodeConfig
-from keycluster.node.hsm.state.secrets import open_hsm_secrets
-from keycluster.node.seals.devices import is_pin_rejected, refuse_own_region
-from keycluster.node.seals.programs import COMMAND_VARIABLES, program_environment
-from keycluster.node.seals.sealing import (
+from keycluster.node.common.seals.devices import is_pin_rejected, refuse_own_region
+from keycluster.node.common.seals.programs import COMMAND_VARIABLES, program_environment
+from keycluster.node.common.seals.sealing import (
     RESEALED_NAME,
     SEALED_NAME,
     Seal,
@@ -26,15 +24,26 @@ from keycluster.node.seals.sealing import (
     read_sealed,
     refuse_key_file_place,
 )
-from keycluster.node.seals.slots import Unsealer, pair_slots, slots_of, try_new_seal
-from keycluster.node.seals.source import exposure, owner_of, seal_warning, unenrolled, uses_slots
-from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealConfig, SealKind, key_region, reads_credential
-from keycluster.node.startup.checks import check_startup
-from keycluster.node.startup.files import check_data
-from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning
-from keycluster.node.startup.paths import can_be_made, user_name
-from keycluster.node.storage.data_directory import is_unfinished
-from keycluster.node.system.environment import RealDisk, RealEntropy
+from keycluster.node.common.seals.slots import Unsealer, pair_slots, slots_of, try_new_seal
+from keycluster.node.common.seals.source import exposure, owner_of, seal_warning, unenrolled, uses_slots
+from keycluster.node.common.settings.seals import (
+    CREDENTIALS_VARIABLE,
+    SealConfig,
+    SealKind,
+    key_region,
+    reads_credential,
+)
+from keycluster.node.common.system.environment import RealDisk, RealEntropy
+from keycluster.node.common.system.paths import can_be_made, user_name
+from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.hsm.state.secrets import open_hsm_secrets
+from keycluster.node.kms.config import NodeConfig
+from keycluster.node.kms.startup.checks import check_startup
+from keycluster.node.kms.startup.files import check_data
+from keycluster.node.kms.startup.findings import Finding, NextStart, skipped, warning
+from keycluster.node.kms.upkeep.data_directory import is_unfinished
+
+type Config = NodeConfig | HsmConfig
 
 _NEEDS_PASSPHRASE: Final = "whether the passphrase opens the node: `keycluster seal test` asks for it"  # noqa: S105
 
@@ -42,16 +51,17 @@ _NEEDS_PASSPHRASE: Final = "whether the passphrase opens the node: `keycluster s
 class _UnchangedDisk(RealDisk):
     """Drops the cache of addresses that a `kms` seal would write to the data directory."""
 
+    @override
     def replace(self, path: Path, content: bytes) -> None:
         pass
 
 
-def check_with_seals(start: NextStart, *, runs_programs: bool = True) -> list[Finding]:
+def check_with_seals(start: NextStart[Config], *, runs_programs: bool = True) -> list[Finding]:
     """Runs the start-up checks, and tries the seals. Call `hardened` first. Nothing is created. Blocking.
 
     Without `runs_programs`, only key files are used.
     """
-    findings, data, disk = check_startup(start), start.config.data, RealDisk()
+    findings, data, disk = [*check_startup(start), *_check_token(start.config)], start.config.data, RealDisk()
     if any(finding.is_error for finding in check_data(start)) and not os.access(data / SEALED_NAME, os.R_OK):
         return [*findings, skipped("seal: the seals, because the data directory is unusable")]
     why = "which only a starting node verifies"
@@ -59,6 +69,14 @@ def check_with_seals(start: NextStart, *, runs_programs: bool = True) -> list[Fi
         why = f"because {data} holds no node yet. Correct the path, or create the node before you start it"
     seals = _check_seal(start.config, disk, runs_programs=runs_programs)
     return [*findings, *seals, skipped(f"data: the stored data, {why}")]
+
+
+def _check_token(config: Config) -> Iterator[Finding]:
+    module = None if isinstance(config, NodeConfig) else config.token.module
+    if module is not None and module.is_file():
+        yield skipped("token: the login, which only a starting HSM node attempts")
+    elif module is not None:
+        yield Finding(f"token.module: {module} is not there")
 
 
 def _check_seal(config: Config, disk: Disk, *, runs_programs: bool) -> Iterator[Finding]:

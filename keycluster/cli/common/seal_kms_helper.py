@@ -1,4 +1,4 @@
-"""The helper process of a `kms` seal (node/seals/programs.py): one Encrypt or Decrypt in another Keycluster
+"""The helper process of a `kms` seal (node/common/seals/programs.py): one Encrypt or Decrypt in another Keycluster
 region or in AWS KMS.
 
 It is in this package because it uses the client, which a node's own code must not import.
@@ -21,9 +21,10 @@ from keycluster.client.endpoints import Endpoints, read_endpoints
 from keycluster.client.key_client import KeyClient
 from keycluster.client.related_keys import related_key
 from keycluster.host.dialling.resolver import RESOLVER, Addresses
-from keycluster.node.seals.programs import HelperRequest, HelperResponse, serve_helper
-from keycluster.node.seals.sealing import SealError, SealUnavailable
-from keycluster.node.system.hardening import harden
+from keycluster.host.dialling.trust import system_bundle
+from keycluster.node.common.seals.programs import HelperRequest, HelperResponse, serve_helper
+from keycluster.node.common.seals.sealing import SealError, SealUnavailable
+from keycluster.node.common.system.hardening import harden
 
 CALL_SHARE: Final = 1 / 6
 """The part of the seal's timeout that one call gets, so that the helper reports its own error before it is killed."""
@@ -143,10 +144,12 @@ async def _use_client(client: KeyClient, endpoints: Endpoints, request: HelperRe
 def _call_aws(request: HelperRequest, found: dict[str, Addresses]) -> HelperResponse:
     _fall_back_to_known_addresses(request, found)
     os.environ.update(request.variables)  # Set here, so that /proc/PID/environ shows no credentials.
+    if bundle := system_bundle():  # botocore would use its own list of CAs. `AWS_CA_BUNDLE` still comes first.
+        os.environ.setdefault("REQUESTS_CA_BUNDLE", bundle)
     try:
-        import boto3
-        from botocore.config import Config
-        from botocore.exceptions import BotoCoreError, ClientError
+        import boto3  # noqa: PLC0415
+        from botocore.config import Config  # noqa: PLC0415
+        from botocore.exceptions import BotoCoreError, ClientError  # noqa: PLC0415
     except ImportError:
         raise SealError(
             "a key in AWS KMS needs the package boto3: in Keycluster's source directory, run pip install '.[aws]'"

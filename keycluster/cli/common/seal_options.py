@@ -15,7 +15,7 @@ from keycluster.cli.common.installation import SYSTEM_PATH
 from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cli.common.text_files import read_bytes
 from keycluster.cluster.environment import Entropy
-from keycluster.node.settings.toml_file import CONFIG_BYTES_MAX, ConfigError, read_toml
+from keycluster.node.common.settings.toml_file import CONFIG_BYTES_MAX, ConfigError, read_toml
 
 FORMS: Final = "tang:URL, key-file[:PATH], passphrase, or file:TOML"
 PIPE_NAME: Final = "passphrase"

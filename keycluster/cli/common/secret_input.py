@@ -9,7 +9,7 @@ from typing import BinaryIO
 from keycluster.cli.common.files import open_source
 from keycluster.cli.common.output import CommandFailed
 from keycluster.host.text import line_feed_rest, read_text
-from keycluster.node.seals.sealing import PASSPHRASE_BYTES_MAX
+from keycluster.node.common.seals.sealing import PASSPHRASE_BYTES_MAX
 
 
 def read_secret(path: Path | None, question: str, *, confirm: bool = False) -> str:

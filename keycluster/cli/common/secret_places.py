@@ -12,14 +12,16 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import tempfile
 
 from keycluster.cli.common.output import CommandFailed
 from keycluster.client import system
-
-if TYPE_CHECKING:
-    from keycluster.node.seals.source import HasSeal
-    from keycluster.node.settings.seals import SealConfig
+lazy from keycluster.node.common.seals.source import HasSeal
+lazy from keycluster.node.common.settings.seals import SealConfig, SealKind
+lazy from keycluster.node.common.system.environment import RealDisk
+lazy from keycluster.node.common.system.placement import files_on_data_disk
+lazy from keycluster.node.kms.upkeep.data_directory import holds_node
 
 RISKS_VARIABLE: Final = "KEYCLUSTER_ACCEPT_RISKS"
 
@@ -82,9 +84,6 @@ def keep_stdout_private() -> None:
 
 def check_new_node(config: HasSeal) -> None:
     """Checks the seals of a node or HSM node, unless it exists. Raises CommandFailed or OSError."""
-    from keycluster.node.storage.data_directory import holds_node
-    from keycluster.node.system.environment import RealDisk
-
     if not holds_node(config.data, RealDisk()):
         check_new_seals(config.seal.each, config.data)
 
@@ -94,11 +93,6 @@ def check_new_seals(seals: Iterable[SealConfig], data: Path) -> None:
 
     Otherwise one copy of the disk, such as a snapshot, has the node's secrets and the file that opens them.
     """
-    import tempfile
-
-    from keycluster.node.settings.seals import SealKind
-    from keycluster.node.system.placement import files_on_data_disk
-
     for seal in seals:
         if Risk.SEAL_ON_DATA_DISK not in _accepted.get() and (files := files_on_data_disk(seal, data)):
             message = f"the key file {files[0]} is on the same disk as {data}, so a copy of that disk opens every key"

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
-from keycluster.node.identity.recovery_key import OpenRecoveryKey, derive_recovery_key
-from keycluster.node.identity.recovery_shares import (
+from keycluster.node.common.identity.recovery_key import OpenRecoveryKey, derive_recovery_key
+from keycluster.node.kms.upkeep.identity.recovery_shares import (
     WORDS,
     ShareOfOtherSet,
     ShareRefused,
@@ -34,9 +34,6 @@ class ShareSplitter:
     def __init__(self) -> None:
         self._pending: list[str] = []
         self._recent: list[str] = []  # The last words since a valid share, including those of rejected texts.
-
-    def __repr__(self) -> str:
-        return f"ShareSplitter({self.word_count} words)"
 
     @property
     def word_count(self) -> int:

@@ -6,16 +6,18 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keycluster.cli.common.connection import ENDPOINTS_VARIABLE, add_connection_options
 from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.progress import Show, file_progress
-
-if TYPE_CHECKING:
-    from keycluster.cluster.environment import Bucket
-    from keycluster.node.audit_tools.reading.files import TrailFile
-    from keycluster.node.audit_tools.reading.sources import Source
+lazy from keycluster.cluster.environment import Bucket, ObjectStoreUnfit
+lazy from keycluster.node.common.settings.toml_file import ConfigError
+lazy from keycluster.node.common.settings.values import parse_objects
+lazy from keycluster.node.common.system.environment import open_bucket
+lazy from keycluster.trail.reading.buckets import BucketSource, event_loop
+lazy from keycluster.trail.reading.files import TrailFile
+lazy from keycluster.trail.reading.sources import ROOT, Source, SourceFailed, folders_in
 
 ACCOUNT: Final = re.compile("[0-9]{12}")
 BUCKET_SCHEME: Final = "s3://"
@@ -82,9 +84,6 @@ def parse_source(name: str) -> Path | Bucket:
 
 def parse_place(text: str) -> Path | Bucket:
     """Parses a directory or an s3:// URL."""
-    from keycluster.node.settings.toml_file import ConfigError
-    from keycluster.node.settings.values import parse_objects
-
     try:
         parsed = parse_objects("", text, Path())
     except ConfigError:
@@ -95,8 +94,6 @@ def parse_place(text: str) -> Path | Bucket:
 @contextmanager
 def open_sources(places: Sequence[Path | Bucket]) -> Iterator[list[Source]]:
     """Opens the trail locations. Raises CommandFailed if one has no trail, because an empty result would mislead."""
-    from keycluster.node.audit_tools.reading.sources import ROOT, SourceFailed, folders_in
-
     found: list[Source] = []
     for folder in (place for place in places if isinstance(place, Path)):
         roots = folders_in(folder)
@@ -117,11 +114,6 @@ def open_sources(places: Sequence[Path | Bucket]) -> Iterator[list[Source]]:
 
 @contextmanager
 def _open_buckets(buckets: Sequence[Bucket]) -> Iterator[list[Source]]:
-    from keycluster.cluster.environment import ObjectStoreUnfit
-    from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop
-    from keycluster.node.audit_tools.reading.sources import ROOT
-    from keycluster.node.system.environment import open_bucket
-
     def with_trail(bucket: Bucket) -> Source:
         for place in (bucket, bucket.below(TRAIL_PREFIX)):
             try:

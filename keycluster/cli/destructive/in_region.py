@@ -5,43 +5,74 @@ import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import anyio
+lazy from cryptography import x509
 
 from keycluster.cli.access.grant_commands import check_target
 from keycluster.cli.access.iam_holders import holder_of, with_policy
-from keycluster.cli.access.iam_identities import trust_policy_of
-from keycluster.cli.access.iam_policies import document_of
 from keycluster.cli.access.iam_providers import provider_arn
 from keycluster.cli.access.iam_sessions import role_name
 from keycluster.cli.accounts.suspension import stolen_key, to_suspend
 from keycluster.cli.common.account_names import account_id_of, account_of
 from keycluster.cli.common.connection import endpoints_file, with_client
 from keycluster.cli.common.key_names import key_id_of, store_id_of
-from keycluster.cli.common.listings import all_access_keys, all_organisation_accounts
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.common.policy_documents import read_document, whose_account
+from keycluster.cli.common.own_scope import may_affect_custody
+from keycluster.cli.common.policy_documents import whose_account
+from keycluster.cli.operators.people import person_of
+from keycluster.cli.region.thefts.selection import chosen_accounts, declared_theft
 from keycluster.client import errors
 from keycluster.client.key_client import KeyClient
+from keycluster.cluster.authorisation.guardrail import as_identity_policy, check_only_denies, read_new_guardrail
+from keycluster.cluster.authorisation.guardrail_changes import guardrail_changes
+from keycluster.cluster.authorisation.void_restrictions import check_guardrail_restrictions
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema.iam.services import linked_role, managed_alias
+from keycluster.cluster.versions import KNOWN
+from keycluster.cluster.wire.admin import TheftItemKind
 from keycluster.console.policy_risks import (
-    check_new_policy,
     condition_warnings,
     identity_policy_risks,
     trust_policy_risks,
 )
 from keycluster.reports import last_use
 from keycluster.reports.access_reports import policy_preview, policy_risks
+from keycluster.reports.certificate_resources import ANCHORS, CRLS, PROFILES
 from keycluster.reports.command_lines import command
-from keycluster.reports.impacts import PERMANENT, Impact, accounts, identities, keys, reversible
+from keycluster.reports.impacts import (
+    PERMANENT,
+    Impact,
+    accounts,
+    certificates,
+    copies,
+    identities,
+    keys,
+    materials,
+    operators,
+    reversible,
+    thefts,
+)
 from keycluster.reports.last_use import if_allowed
 from keycluster.reports.leaked_grants import revocation_impact
+from keycluster.reports.listings import all_access_keys, all_issuers, all_organisation_accounts
 from keycluster.reports.recent_calls import COMMAND_SECONDS
+from keycluster.reports.theft_items import theft_items
 
 _Options = argparse.Namespace
 _Lookup = Callable[[KeyClient, _Options], Awaitable[Impact]]
+
+
+WITH_LOCAL_EFFECTS: Final = frozenset({"node remove", "theft lock-out", "theft disable-material"})
+"""These write files, wait for the region or have no bound on their requests, so their dry run only reads."""
+
+
+def _tried(options: _Options, field: str) -> Any:
+    """Returns a field of the dry run's last write. The command has read its file, which may be a pipe."""
+    if (value := getattr(options.tried.last_request, field, None)) is None:
+        raise CommandFailed("the dry run has made no request")
+    return value
 
 
 def impact_of(name: str, options: _Options, seconds_max: float | None) -> Impact:
@@ -84,9 +115,9 @@ def _on_store(describe: Callable[[KeyClient, str], Awaitable[Impact]]) -> _Looku
 async def _put_key_policy(client: KeyClient, options: _Options) -> Impact:
     key = await key_id_of(client, options.key)
     impact = await keys.replace_policy(client, key)
-    if not options.dry_run:  # The preview is slow, and the file may be a pipe.
+    if not options.dry_run:  # The preview is slow.
         return impact
-    preview = await if_allowed(policy_preview(client, key, read_document(options.policy)))
+    preview = await if_allowed(policy_preview(client, key, _tried(options, "policy")))
     if preview is None:
         unchecked = ("The new policy wasn't checked: `--preview` names the missing permission.",)
         return replace(impact, risks=unchecked, omissions=unchecked)
@@ -96,6 +127,13 @@ async def _put_key_policy(client: KeyClient, options: _Options) -> Impact:
     warnings = (f"Line {warning.line}: {warning.message}." for warning in preview.warnings)
     risks = (*policy_risks(preview), *warnings, *preview.left_out)
     return replace(impact, effect=effect, risks=risks, omissions=preview.left_out)
+
+
+async def _disable_material(client: KeyClient, options: _Options) -> Impact:
+    key = await key_id_of(client, options.key)
+    return await materials.disable(
+        client, key, options.material, checks_callers=options.dry_run, seconds=COMMAND_SECONDS
+    )
 
 
 async def _move_alias(client: KeyClient, options: _Options) -> Impact:
@@ -109,34 +147,14 @@ async def _delete_holder(kind: str, client: KeyClient, options: _Options) -> Imp
     return await identities.delete_holder(client, kind, options.name, with_parts=options.all)
 
 
-async def _stored_inline(client: KeyClient, options: _Options) -> str | None:
-    try:
-        found = await if_allowed(holder_of(options).call(client, "get_{}_policy", policy_name=options.name))
-    except errors.NoSuchEntityException:
-        return ""
-    return found and found.policy_document
-
-
-async def _stored_managed(client: KeyClient, options: _Options) -> str | None:
-    async def read(arn: str) -> str:
-        version = (await client.iam.get_policy(policy_arn=arn)).policy.default_version_id
-        return (await client.iam.get_policy_version(policy_arn=arn, version_id=version)).policy_version.document or ""
-
-    return await if_allowed(with_policy(client, options.name, read))
-
-
-def _with_new_policy(look_up: _Lookup, stored: Callable[[KeyClient, _Options], Awaitable[str | None]]) -> _Lookup:
-    """Adds the risks of the identity policy that the options give. Only a dry run reads it: it may be a pipe.
-
-    `stored` returns the policy that it replaces, or None if the caller may not read that.
-    """
+def _with_new_policy(look_up: _Lookup) -> _Lookup:
+    """Adds the risks of the identity policy that a dry run has tried to store."""
 
     async def checked(client: KeyClient, options: _Options) -> Impact:
         impact = await look_up(client, options)
         if not options.dry_run:
             return impact
-        text = await document_of(client, options)
-        check_new_policy(text, PolicyKind.IDENTITY, await stored(client, options))
+        text = _tried(options, "policy_document")
         warnings = await condition_warnings(client, text, PolicyKind.IDENTITY)
         return replace(impact, risks=(*impact.risks, *identity_policy_risks(text), *warnings))
 
@@ -148,16 +166,13 @@ async def _replace_trust_policy(client: KeyClient, options: _Options) -> Impact:
     if not options.dry_run:
         return impact
     _, account = await whose_account(client)
-    text = await trust_policy_of(client, options)
+    text = _tried(options, "policy_document")
     risks = trust_policy_risks(text, account, impact.previous or None)
     return replace(impact, risks=(*risks, *await condition_warnings(client, text, PolicyKind.TRUST)))
 
 
 async def _revoke_sessions(client: KeyClient, options: _Options) -> Impact:
-    session = options.access_key_id
-    if session and options.dry_run:
-        await identities.check_session(client, session)
-    return await identities.revoke_sessions(client, session=session, role=role_name(options.role))
+    return await identities.revoke_sessions(client, session=options.access_key_id, role=role_name(options.role))
 
 
 async def _put_inline_policy(client: KeyClient, options: _Options) -> Impact:
@@ -214,10 +229,11 @@ async def _deactivate_as_operator(client: KeyClient, options: _Options) -> Impac
         if is_last
         else "This is an operator's access key."
     )
+    unknown = last_use.unknown(f"only account {key.account} can look it up, in its audit trail")
     return Impact(
         target=f"access key {key.access_key_id} of {key.principal or key.account}",
         effect="No node accepts the access key or its sessions any more. A user's access key is deleted.",
-        last_use=last_use.unknown(f"only account {key.account} can look it up, in its audit trail"),
+        last_use=unknown if key.last_used is None else last_use.LastUse("A call", key.last_used),
         used="access key",
         undo=f"{PERMANENT} Its holder needs a new access key.",
         risks=(risk,) if key.operator else (),
@@ -243,14 +259,19 @@ async def _change_provider(client: KeyClient, options: _Options) -> Impact:
 
 
 async def _deregister_issuer(client: KeyClient, options: _Options) -> Impact:
-    issuers = [each async for page in client.paginate(client.list_issuers) for each in page.issuers]
-    if (issuer := next((each for each in issuers if each.url == options.url), None)) is None:
+    if (issuer := next((each for each in await all_issuers(client) if each.url == options.url), None)) is None:
         raise CommandFailed(f"the region has no issuer {options.url}")
     return Impact(
         target=f"issuer {issuer.url}, with the audiences {', '.join(issuer.audiences)}",
-        effect="All accounts reject its tokens, and their sessions are revoked.",
+        effect="All accounts reject its tokens, and their sessions are revoked. Operators' bindings to it are removed.",
         undo="Register the issuer again, with `keycluster iam issuer register`. The sessions stay revoked.",
     )
+
+
+async def _replace_authorities(client: KeyClient, options: _Options) -> Impact:
+    pem = _tried(options, "source").source_data.x509_certificate_data if options.dry_run else None
+    new = None if pem is None else x509.load_pem_x509_certificates(pem.encode())
+    return await certificates.replace_authorities(client, options.name, new)
 
 
 async def _remove_service(client: KeyClient, options: _Options) -> Impact:
@@ -284,9 +305,27 @@ async def _leave_organisation(client: KeyClient, options: _Options) -> Impact:
     )
 
 
+async def _with_custody_undo(client: KeyClient, options: _Options, impact: Impact) -> Impact:
+    """For a step whose undo affects custody, although the step itself doesn't."""
+    if impact.undo_command and not await may_affect_custody(client, options):
+        return replace(impact, undo_endpoints="FILE_WITH_SCOPE_ALL")
+    return impact
+
+
+async def _unbind(client: KeyClient, options: _Options) -> Impact:
+    bindings = (await client.list_operator_bindings()).bindings
+    if (binding := next((each for each in bindings if each.name == options.name), None)) is None:
+        raise CommandFailed(f"the region has no binding {options.name}")
+    return await _with_custody_undo(client, options, operators.unbind(binding))
+
+
+async def _revoke_person(client: KeyClient, options: _Options) -> Impact:
+    return await _with_custody_undo(client, options, operators.revoke(await person_of(client, options)))
+
+
 async def _suspend_accounts(client: KeyClient, options: _Options) -> Impact:
     key = await stolen_key(client, options)
-    impact = accounts.suspend(await to_suspend(client, options))
+    impact = await _with_custody_undo(client, options, accounts.suspend(await to_suspend(client, options)))
     if key is None or not key.active:
         return impact
     ended = await _deactivate_as_operator(client, argparse.Namespace(access_key_id=key.access_key_id))
@@ -302,21 +341,54 @@ async def _close_account(client: KeyClient, options: _Options) -> Impact:
 
 async def _set_guardrail(client: KeyClient, options: _Options) -> Impact:
     impact = await accounts.replace_guardrail(client, is_removed=False)
-    if not options.dry_run:  # The file may be a pipe.
+    if not options.dry_run:
         return impact
-    text = read_document(options.policy)
-    check_new_policy(text, PolicyKind.IDENTITY, impact.previous, is_guardrail=True)
-    return replace(impact, risks=await condition_warnings(client, text, PolicyKind.IDENTITY))
+    text = _tried(options, "policy")
+    try:
+        check_only_denies(read_new_guardrail(text, KNOWN.newest))
+        check_guardrail_restrictions(text, impact.previous)
+    except errors.KmsError as error:
+        raise type(error)(error.explained) from None
+    impact = replace(
+        impact,
+        changes=tuple(guardrail_changes(impact.previous or None, text)),
+        risks=await condition_warnings(client, as_identity_policy(text), PolicyKind.IDENTITY),
+    )
+    return await accounts.with_guardrail_losses(client, impact, text)
+
+
+async def _remove_guardrail(client: KeyClient, _options: _Options) -> Impact:
+    impact = await accounts.replace_guardrail(client, is_removed=True)
+    return replace(impact, changes=tuple(guardrail_changes(impact.previous or None, None)))
 
 
 async def _reset_key_policy(client: KeyClient, options: _Options) -> Impact:
     return accounts.reset_key_policy(options.key)
 
 
+async def _abandon_key_store(client: KeyClient, options: _Options) -> Impact:
+    return await copies.abandon_key_store(client, (await account_of(client, options.account)).account, options.store)
+
+
+async def _lock_out(client: KeyClient, options: _Options) -> Impact:
+    if (await declared_theft(client)).locked_out is not None and not options.again:
+        return thefts.finish_lock_out(await theft_items(client, TheftItemKind.ACCESS_KEY))
+    return thefts.lock_out([key for key in await all_access_keys(client) if key.active] if options.dry_run else None)
+
+
+async def _disable_exposed_material(client: KeyClient, options: _Options) -> Impact:
+    await declared_theft(client)
+    chosen = await chosen_accounts(client, options)
+    # The list reads every key, and a real run prints only the undo.
+    items = await theft_items(client, TheftItemKind.MATERIAL, accounts=chosen) if options.dry_run else ()
+    return thefts.disable_material(items, chosen, includes_recently_used=bool(options.accepted_use))
+
+
 LOOKUPS: Final[dict[str, _Lookup]] = {
     "key disable": _on_key(keys.disable),
     "key schedule-deletion": _on_key(keys.schedule_deletion, "days"),
-    "key delete-material": _on_key(keys.delete_material),
+    "key delete-material": _on_key(keys.delete_material, "material"),
+    "key disable-material": _disable_material,
     "key disable-rotation": _on_key(keys.disable_rotation),
     "key put-policy": _put_key_policy,
     "key untag": _on_key(keys.untag, "tag_keys"),
@@ -331,13 +403,13 @@ LOOKUPS: Final[dict[str, _Lookup]] = {
     "iam group delete": partial(_delete_holder, "group"),
     "iam group remove": lambda client, options: identities.leave_group(client, user=options.user, group=options.name),
     "iam role trust": _replace_trust_policy,
-    "iam policy put": _with_new_policy(_put_inline_policy, _stored_inline),
+    "iam policy put": _with_new_policy(_put_inline_policy),
     "iam policy delete": lambda client, options: identities.delete_inline_policy(
         client, *holder_of(options), policy=options.name
     ),
     "iam managed-policy detach": _detach_policy,
     "iam managed-policy delete": _delete_managed_policy,
-    "iam managed-policy update": _with_new_policy(_replace_managed_policy, _stored_managed),
+    "iam managed-policy update": _with_new_policy(_replace_managed_policy),
     "iam managed-policy set-default": _replace_managed_policy,
     "node remove": _remove_node,
     "iam access-key deactivate": partial(_end_access_key, is_deleted=False),
@@ -346,12 +418,25 @@ LOOKUPS: Final[dict[str, _Lookup]] = {
     "iam oidc-provider delete": _change_provider,
     "iam oidc-provider remove-audience": _change_provider,
     "iam issuer deregister": _deregister_issuer,
+    "iam trust-anchor update": _replace_authorities,
+    "iam trust-anchor disable": lambda client, options: certificates.disable(client, ANCHORS, options.name),
+    "iam trust-anchor delete": lambda client, options: certificates.delete(client, ANCHORS, options.name),
+    "iam certificate-profile disable": lambda client, options: certificates.disable(client, PROFILES, options.name),
+    "iam certificate-profile delete": lambda client, options: certificates.delete(client, PROFILES, options.name),
+    "iam crl disable": lambda client, options: certificates.disable(client, CRLS, options.name),
+    "iam crl delete": lambda client, options: certificates.delete(client, CRLS, options.name),
     "service remove": _remove_service,
     "access-key deactivate": _deactivate_as_operator,
+    "operator unbind": _unbind,
+    "operator revoke": _revoke_person,
     "account organisation remove": _leave_organisation,
     "account suspend": _suspend_accounts,
     "account close": _close_account,
     "account guardrail set": _set_guardrail,
-    "account guardrail remove": lambda client, _: accounts.replace_guardrail(client, is_removed=True),
+    "account guardrail remove": _remove_guardrail,
     "key reset-policy": _reset_key_policy,
+    "account abandon-key-store": _abandon_key_store,
+    "region confirm-wipe": lambda client, options: copies.confirm_wipe(client, options.place),
+    "theft lock-out": _lock_out,
+    "theft disable-material": _disable_exposed_material,
 }

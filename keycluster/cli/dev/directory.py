@@ -19,9 +19,9 @@ from keycluster.cli.dev.settings import FILE_NAME, DevSettings
 from keycluster.host.files import read_file
 from keycluster.host.json_text import parse_json
 from keycluster.host.text import read_text
-from keycluster.node.identity.pki import AuthorityName, authority_name
-from keycluster.node.storage.data_directory import holds_node
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.common.identity.pki import AuthorityName, authority_name
+from keycluster.node.common.system.environment import RealDisk
+from keycluster.node.kms.upkeep.data_directory import holds_node
 
 ENDPOINTS: Final = "endpoints.json"
 CA_FILE: Final = "ca.pem"

@@ -26,6 +26,13 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_officer import HsmStatus
+from keycluster.node.common.hsm_protocol.link_client import HsmMember
+from keycluster.node.common.identity.pki import public_key_of_private
+from keycluster.node.common.pkcs11 import softhsm
+from keycluster.node.common.seals.sealing import SEALED_NAME
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.settings.listeners import ListenerConfig
+from keycluster.node.common.settings.seals import SealConfig, SealKind
 from keycluster.node.hsm.config import (
     KMIP_CONNECTIONS_MAX,
     LINK_CONNECTIONS_MAX,
@@ -33,8 +40,6 @@ from keycluster.node.hsm.config import (
     TokenConfig,
     write_hsm_config,
 )
-from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.state.secrets import open_hsm_secrets
 from keycluster.node.hsm.tenant import (
     CA_NAME,
@@ -48,13 +53,8 @@ from keycluster.node.hsm.tenant import (
     write_tenant,
 )
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.hsm_protocol.link_client import HsmMember
-from keycluster.node.identity.pki import public_key_of_private
-from keycluster.node.pkcs11 import softhsm
-from keycluster.node.seals.sealing import SEALED_NAME
-from keycluster.node.seals.source import open_seal
-from keycluster.node.settings.listeners import ListenerConfig
-from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.officer import Officer
+from keycluster.officer.ceremony import found_cluster, join_cluster
 
 FOLDER: Final = "hsm"
 PASSWORD_FILE: Final = "officer-password"  # noqa: S105

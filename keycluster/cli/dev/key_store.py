@@ -14,8 +14,8 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.hsm import KMS_USER, Spread
 from keycluster.cluster.wire.hsm_officer import HsmStatus, SetPassword
 from keycluster.cluster.wire.operations import CustomKeyStoresListEntry
-from keycluster.node.hsm.officer import Officer
-from keycluster.node.identity.pki import to_pem
+from keycluster.node.common.identity.pki import to_pem
+from keycluster.officer import Officer
 
 STORES_MAX = 1_000
 LOOK_AGAIN_S = 0.02

@@ -4,12 +4,12 @@ local-kms ignores unknown fields, repeated entries and aliases without a key. So
 """
 
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, override
 
 import msgspec
 from msgspec import Meta, Struct
 
-from keycluster.node.settings.toml_file import ConfigError
+from keycluster.node.common.settings.toml_file import ConfigError
 
 ENTRIES_MAX: Final = 10_000
 """The limit for each list. YAML's references could otherwise make a small file arbitrarily expensive."""
@@ -32,6 +32,7 @@ class _Key(Struct, rename="pascal"):
     private_key_pem: str = ""
     next_key_rotation: str | None = None
 
+    @override
     def __repr__(self) -> str:
         return f"_Key({self.metadata.key_id})"
 
@@ -83,7 +84,7 @@ def parse_local_kms(text: str) -> tuple[list[LocalKmsKey], list[str]]:
 def _load_yaml(text: str) -> object:
     """Returns mappings, lists, strings and None. Material of only digits must not become a number."""
     try:
-        import yaml
+        import yaml  # noqa: PLC0415
     except ImportError:
         raise ConfigError(
             "a YAML file needs PyYAML: in Keycluster's source directory, run pip install '.[yaml]'"

@@ -14,8 +14,8 @@ import trio
 
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.dev.settings import HOST
-from keycluster.node.system.descriptors import wait_for_end
-from keycluster.node.system.hardening import child_environment
+from keycluster.node.common.system.descriptors import wait_for_end
+from keycluster.node.common.system.hardening import child_environment
 
 STOP_S_MAX = 10.0
 LOOK_AGAIN_S = 0.05

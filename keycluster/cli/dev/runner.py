@@ -34,7 +34,7 @@ import trio
 from keycluster import Credentials, KeyClient, NodeAddress, errors
 from keycluster import Endpoints as ClientEndpoints
 from keycluster.cli.common.endpoints_file import Endpoints, write_endpoints, write_private
-from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.output import CommandFailed, Output, failing_on
 from keycluster.cli.dev.console import DevConsole
 from keycluster.cli.dev.directory import (
     CA_FILE,
@@ -59,7 +59,16 @@ from keycluster.cluster.environment import Bucket, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import AccountId, NodeId
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.config import (
+from keycluster.node.common.daemon.server_process import Logging, set_up_logging, spare_collector, stop_on_signal
+from keycluster.node.common.identity.pki import to_pem
+from keycluster.node.common.seals.sealing import SealError, open_secrets
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.settings.listeners import ListenerConfig, MetricsConfig
+from keycluster.node.common.settings.seals import SealConfig, SealKind
+from keycluster.node.common.settings.values import parse_objects
+from keycluster.node.common.system.environment import real_environment
+from keycluster.node.common.system.hardening import Hardening
+from keycluster.node.kms.config import (
     AWS_CONNECTIONS_MAX,
     NATIVE_CONNECTIONS_MAX,
     PEER_CONNECTIONS_MAX,
@@ -67,21 +76,12 @@ from keycluster.node.config import (
     NodeConfig,
     write_config,
 )
-from keycluster.node.daemon.kms import failure_of, open_node
-from keycluster.node.daemon.server_process import Logging, set_up_logging, spare_collector, stop_on_signal
-from keycluster.node.identity.pki import to_pem
-from keycluster.node.membership.bootstrap import found_region
-from keycluster.node.membership.endpoint_node import EndpointNode
-from keycluster.node.membership.join_token import parse_join_token
-from keycluster.node.membership.joining import JoinFailed, join_region
-from keycluster.node.seals.sealing import SealError, open_secrets
-from keycluster.node.seals.source import open_seal
-from keycluster.node.settings.listeners import ListenerConfig, MetricsConfig
-from keycluster.node.settings.seals import SealConfig, SealKind
-from keycluster.node.settings.values import parse_objects
-from keycluster.node.storage.data_directory import DirectoryTaken, holds_node, lock_data
-from keycluster.node.system.environment import real_environment
-from keycluster.node.system.hardening import Hardening
+from keycluster.node.kms.daemon import failure_of, open_node
+from keycluster.node.kms.upkeep.data_directory import DirectoryTaken, holds_node, lock_data
+from keycluster.node.kms.upkeep.membership.bootstrap import found_region
+from keycluster.node.kms.upkeep.membership.endpoint_node import EndpointNode
+from keycluster.node.kms.upkeep.membership.join_token import parse_join_token
+from keycluster.node.kms.upkeep.membership.joining import JoinFailed, join_region
 
 START_S_MAX = 60.0
 LOOK_AGAIN_S = 0.02
@@ -175,10 +175,8 @@ class Dev:
     def check_place(self) -> None:
         """Waits for the nodes of a killed run to exit, and checks the ports and the bucket. Raises CommandFailed."""
         if isinstance(self._objects, Bucket):
-            try:
+            with failing_on(ObjectStoreUnfit):
                 self._environment.open_bucket(self._objects)
-            except ObjectStoreUnfit as error:
-                raise CommandFailed(str(error)) from None
         self._check_seed()
         deadline = time.monotonic() + STOP_S_MAX
         for region, node, folder, ports in self._places():

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 import msgspec
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -19,7 +19,6 @@ from msgspec import Struct
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.text_files import read_text_file
 from keycluster.cli.dev.local_kms import LocalKmsKey, parse_local_kms
-from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN, UUID_PATTERN
 from keycluster.cluster.key_formats import CURVES, pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT, KeySpec
 from keycluster.cluster.schema.iam.identities import (
@@ -31,10 +30,11 @@ from keycluster.cluster.schema.iam.identities import (
 from keycluster.cluster.schema.limits import ON_DEMAND_ROTATIONS_MAX, check_kind, check_new_alias_name
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import KmsError
+from keycluster.cluster.wire.key_ids import UUID_PATTERN, is_key_id, is_multi_region
 from keycluster.host.toml_text import parse_toml
-from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey, check_access_key
-from keycluster.node.operations import private_key_check
-from keycluster.node.settings.toml_file import ConfigError, refuse_unknown_names
+from keycluster.node.common.settings.toml_file import ConfigError, convert_table, refuse_unknown_names
+from keycluster.node.kms.serving import private_key_check
+from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret, InvalidAccessKey, check_access_key
 
 ENTRIES_MAX: Final = 1_000
 """The limit for keys, for users and for roles."""
@@ -52,6 +52,7 @@ class KeyEntry(Struct, forbid_unknown_fields=True, kw_only=True):
     policy: str | None = None
     enabled: bool = True
 
+    @override
     def __repr__(self) -> str:
         return f"KeyEntry({self.id})"
 
@@ -62,6 +63,7 @@ class UserEntry(Struct, forbid_unknown_fields=True, kw_only=True):
     secret_access_key: str
     policy: str | None = None
 
+    @override
     def __repr__(self) -> str:
         return f"UserEntry({self.name})"
 
@@ -94,7 +96,7 @@ class SeedKey:
 
     @property
     def is_multi_region(self) -> bool:
-        return MULTI_REGION_PATTERN.fullmatch(self.entry.id) is not None
+        return is_multi_region(self.entry.id)
 
     def backing_key_id(self, material: bytes) -> bytes:
         """Identifies the key and one of its materials. Ciphertexts contain it."""
@@ -173,10 +175,7 @@ def _parse(text: str) -> _File:
         _check_count(name, len(entries))
         for entry in entries:
             refuse_unknown_names({name: entry}, {name: kind})
-    try:
-        return msgspec.convert(table, _File)
-    except msgspec.ValidationError as error:
-        raise ConfigError(str(error).replace("`$.", "`")) from None
+    return convert_table(table, _File)
 
 
 def _check_count(name: str, count: int) -> None:
@@ -202,7 +201,7 @@ def _check_user(user: UserEntry) -> None:
 
 
 def _key(entry: KeyEntry) -> SeedKey:
-    if not (UUID_PATTERN.fullmatch(entry.id) or MULTI_REGION_PATTERN.fullmatch(entry.id)):
+    if not is_key_id(entry.id):
         raise ConfigError(f"key {entry.id[:100]!r}: an id must be a lower-case UUID, or mrk- and 32 hexadecimal digits")
     try:
         usage = entry.usage or _only_usage(entry.spec)

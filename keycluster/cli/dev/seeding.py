@@ -30,8 +30,8 @@ from keycluster.cluster.schema.keys.records import AWS_KMS
 from keycluster.cluster.schema.keys.rotation import RotateKeyOnDemand
 from keycluster.cluster.schema.multi_region.records import LINEAGE_BYTES
 from keycluster.cluster.types import AccountId, KeyId
-from keycluster.node.identity.access_keys import AccessKeySecret, generate_unique_id, seal_credential
-from keycluster.node.identity.backing_keys import key_token
+from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret, generate_unique_id, seal_credential
+from keycluster.node.kms.upkeep.identity.backing_keys import key_token
 
 POLICY_NAME: Final = "seed"
 """The name of a seeded user's or role's inline policy."""

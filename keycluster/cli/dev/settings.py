@@ -9,29 +9,30 @@ import random
 import socket
 from collections.abc import Sequence
 from pathlib import Path
+from typing import override
 
 import msgspec
 from msgspec import Struct
 
 from keycluster.cli.common.endpoints_file import write_private
-from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.output import CommandFailed, failing_on
 from keycluster.cluster.region_names import REGION_NAME, REGION_NAME_RULE
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import AccountId
 from keycluster.host.files import read_file
 from keycluster.host.json_text import parse_json
-from keycluster.node.config import DEV_SETTINGS, PROCESSES_MAX
+from keycluster.node.common.settings.toml_file import ConfigError
+from keycluster.node.common.settings.values import parse_objects
+from keycluster.node.common.system.environment import RealEntropy
+from keycluster.node.common.system.operating_system import IS_LINUX
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.identity.access_keys import (
+from keycluster.node.kms.config import DEV_SETTINGS, PROCESSES_MAX
+from keycluster.node.kms.upkeep.identity.access_keys import (
     AccessKeySecret,
     InvalidAccessKey,
     check_access_key,
     generate_access_key,
 )
-from keycluster.node.settings.toml_file import ConfigError
-from keycluster.node.settings.values import parse_objects
-from keycluster.node.system.environment import RealEntropy
-from keycluster.node.system.operating_system import IS_LINUX
 
 HOST = "127.0.0.1"
 FILE_NAME = DEV_SETTINGS
@@ -126,6 +127,7 @@ class DevSettings(Struct):
         ports = [port for nodes in self.regions.values() for node in nodes for port in node.ports]
         return ports + [port for node in (self.hsm.nodes if self.hsm else []) for port in node.ports]
 
+    @override
     def __repr__(self) -> str:
         return f"DevSettings(account={self.account}, regions={sorted(self.regions)})"
 
@@ -180,10 +182,8 @@ def is_free(port: int, host: str = HOST) -> bool:
 
 
 def _objects(given: str) -> str:
-    try:
+    with failing_on(ConfigError):
         return str(parse_objects("--objects", given, Path.cwd()))
-    except ConfigError as error:
-        raise CommandFailed(str(error)) from None
 
 
 def _remembered(path: Path) -> DevSettings | None:
@@ -205,10 +205,8 @@ def _new_settings(options: argparse.Namespace) -> DevSettings:
         secret_access_key=options.secret_access_key or generated.secret,
         regions={},
     )
-    try:
+    with failing_on(InvalidAccessKey):
         check_access_key(AccountId(settings.account), settings.access_key)
-    except InvalidAccessKey as error:
-        raise CommandFailed(str(error)) from None
     return settings
 
 

@@ -379,7 +379,7 @@ def run_public_key(options: argparse.Namespace, output: Output) -> None:
 
 def run_sign(options: argparse.Namespace, output: Output) -> None:
     with open_source(options.source) as source:
-        digest = hashlib.file_digest(source, options.hash).digest()  # type: ignore[call-overload]
+        digest = hashlib.file_digest(source, options.hash).digest()
     with (
         written(options.out, replaces=FileKind.EMPTY, force=options.force, is_public=True) as file,
         _client(options) as client,

@@ -14,17 +14,17 @@ from keycluster.cli.common.trail_files import CREDENTIALS_HINT
 from keycluster.cluster.environment import Bucket, ObjectStoreFailed, ObjectStoreUnfit
 from keycluster.cluster.schema.key_stores.records import CLUSTER_ID_PATTERN
 from keycluster.cluster.types import SECOND
+from keycluster.node.common.object_stores.directory_archive import open_archive
+from keycluster.node.common.system.environment import real_environment
 from keycluster.node.hsm.custody.backup_format import MAGIC, BackupInvalid, OpenBackup, open_backup, read_backup
 from keycluster.node.hsm.custody.backup_store import SUFFIX
-from keycluster.node.hsm.officer.stored_backups import (
+from keycluster.officer.stored_backups import (
     FoundBackup,
     for_last_recovery_key,
     merge_backups,
     newest_backups,
     read_stored,
 )
-from keycluster.node.object_stores.directory_archive import open_archive
-from keycluster.node.system.environment import real_environment
 
 
 class BackupSource:

@@ -24,7 +24,7 @@ from keycluster.cli.common.hsm_tenant import (
     with_officer,
 )
 from keycluster.cli.common.installation import start_command
-from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cli.common.output import CommandFailed, Output, failing_on, printable, when
 from keycluster.cli.common.recovery_shares import can_hand_out, new_recovery_key
 from keycluster.cli.common.secret_input import read_secret, read_secret_variants
 from keycluster.cli.hsm.backup_report import backup_states, state_lines, states_json
@@ -41,6 +41,10 @@ from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_custody import KEEP_DAYS_MAX, RECORD_NAME, SetBackupStore, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import HsmStatus
+from keycluster.node.common.hsm_protocol.facts import content_of
+from keycluster.node.common.hsm_protocol.link_client import LinkLost
+from keycluster.node.common.settings.toml_file import ConfigError
+from keycluster.node.common.system.environment import real_environment
 from keycluster.node.hsm.custody.automatic import SETTING
 from keycluster.node.hsm.custody.backup_format import (
     BackupFile,
@@ -48,24 +52,6 @@ from keycluster.node.hsm.custody.backup_format import (
 )
 from keycluster.node.hsm.custody.backup_store import parse_store
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key, last_backup_s, stored_recovery_key
-from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.officer.backup_client import (
-    FetchedBackup,
-    confirm_backup,
-    fetch_backup,
-    read_custody,
-    set_backup_store,
-)
-from keycluster.node.hsm.officer.journal import JOURNAL_NAME, JournalEntry, entries_after, read_journal
-from keycluster.node.hsm.officer.member_records import MemberRecords
-from keycluster.node.hsm.officer.restore import (
-    RESTORED_FROM,
-    RestorePlan,
-    RestoreReport,
-    check_cluster_is_lost,
-    check_token_kind,
-    restore_cluster,
-)
 from keycluster.node.hsm.tenant import (
     KnownCluster,
     Tenant,
@@ -77,10 +63,24 @@ from keycluster.node.hsm.tenant import (
     write_known,
     write_tenant,
 )
-from keycluster.node.hsm_protocol.facts import content_of
-from keycluster.node.hsm_protocol.link_client import LinkLost
-from keycluster.node.settings.toml_file import ConfigError
-from keycluster.node.system.environment import real_environment
+from keycluster.officer import Officer
+from keycluster.officer.backup_client import (
+    FetchedBackup,
+    confirm_backup,
+    fetch_backup,
+    read_custody,
+    set_backup_store,
+)
+from keycluster.officer.journal import JOURNAL_NAME, JournalEntry, entries_after, read_journal
+from keycluster.officer.member_records import MemberRecords
+from keycluster.officer.restore import (
+    RESTORED_FROM,
+    RestorePlan,
+    RestoreReport,
+    check_cluster_is_lost,
+    check_token_kind,
+    restore_cluster,
+)
 from keycluster.reports.kept_settings import Unknown, kept
 
 REPLACED_TEXT: Final = (
@@ -408,10 +408,8 @@ def _restore_lines(report: RestoreReport, plan: RestorePlan, options: argparse.N
 
 
 def _journal(tenant: Path) -> list[JournalEntry]:
-    try:
+    with failing_on(ValueError):
         return read_journal(tenant, disk=real_environment().disk)
-    except ValueError as error:
-        raise CommandFailed(str(error)) from None
 
 
 def backup_lines(backup: BackupFile, content: bytes) -> list[str]:

@@ -12,16 +12,18 @@ from keycluster.cli.common.hsm_tenant import (
     with_officer,
 )
 from keycluster.cli.common.installation import start_command
-from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.output import CommandFailed, Output, failing_on, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cli.common.secret_input import read_secret, read_secret_variants
 from keycluster.cli.common.secret_places import check_new_node
 from keycluster.cli.hsm.member_files import generate_files
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.hsm import KMS_USER
+from keycluster.node.common.hsm_protocol.link_client import HsmMember
+from keycluster.node.common.identity.pki import expiry_of
+from keycluster.node.common.settings.toml_file import ConfigError
+from keycluster.node.common.system.environment import real_environment
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
-from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.officer.ceremony import Renewal, found_cluster, join_cluster, renew_member
 from keycluster.node.hsm.state.secrets import TokenPins
 from keycluster.node.hsm.tenant import (
     KnownCluster,
@@ -33,17 +35,13 @@ from keycluster.node.hsm.tenant import (
     write_known,
     write_tenant,
 )
-from keycluster.node.hsm_protocol.link_client import HsmMember
-from keycluster.node.identity.pki import expiry_of
-from keycluster.node.settings.toml_file import ConfigError
-from keycluster.node.system.environment import real_environment
+from keycluster.officer import Officer
+from keycluster.officer.ceremony import Renewal, found_cluster, join_cluster, renew_member
 
 
 def member_config(options: argparse.Namespace) -> HsmConfig:
-    try:
+    with failing_on(ConfigError):
         return load_hsm_config(options.config)
-    except ConfigError as error:
-        raise CommandFailed(str(error)) from None
 
 
 def new_member_config(options: argparse.Namespace) -> HsmConfig:

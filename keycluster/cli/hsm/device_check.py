@@ -8,15 +8,15 @@ import structlog
 import trio
 
 from keycluster.cli.common.node_setup import become_owner
-from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.common.output import CommandFailed, Output, failing_on, printable
 from keycluster.cluster.wire.hsm_device_keys import LABEL_CHARS_MAX, DeviceKey
 from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
-from keycluster.node.daemon.users import become_editor
+from keycluster.node.common.daemon.users import become_editor
+from keycluster.node.common.settings.toml_file import ConfigError
+from keycluster.node.common.system.environment import RealDisk
 from keycluster.node.hsm.config import load_hsm_config
 from keycluster.node.hsm.token.device.client import Device, DeviceFailed
 from keycluster.node.hsm.token.device.messages import BATCH_CALLS_MAX, CbcCall
-from keycluster.node.settings.toml_file import ConfigError
-from keycluster.node.system.environment import RealDisk
 
 PLAINTEXT_SIZES: Final = (32, 4_096)
 INNER_BYTES: Final = 32
@@ -30,10 +30,8 @@ def check_device(options: argparse.Namespace, output: Output) -> None:
     if not options.label.isprintable() or not 0 < len(options.label) <= LABEL_CHARS_MAX:
         raise CommandFailed(f"a label has 1 to {LABEL_CHARS_MAX} printable characters", status=2)
     become_editor(options.config)  # The configuration names a library, which must not run as root.
-    try:
+    with failing_on(ConfigError):
         config = load_hsm_config(options.config)
-    except ConfigError as error:
-        raise CommandFailed(str(error)) from None
     if config.device is None:
         raise CommandFailed(f"{options.config} has no [device] table", hint="see docs/hsm/device.md")
     if config.data.exists():

@@ -6,8 +6,8 @@ from typing import Final
 from keycluster.cli.common.output import when
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm_officer import ClientKind, HsmStatus
+from keycluster.node.common.system.environment import real_environment
 from keycluster.node.hsm.state.expiries import REFUSED
-from keycluster.node.system.environment import real_environment
 
 WARNING_S: Final = 30 * 86_400
 """The time before a certificate's expiry from which to warn, as in the alert KeyclusterHsmCertificateExpires."""

@@ -2,17 +2,18 @@
 
 import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy import anyio
 
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.key_names import find_store, store_id_of
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.text_files import read_text_file
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.operations import CustomKeyStoresListEntry
+lazy from keycluster import KeyClient
+lazy from keycluster.cli.common.secret_input import read_secret
+lazy from keycluster.cluster.wire.operations import CustomKeyStoresListEntry
 
 POLL_SECONDS: Final = 0.1
 CAUSES: Final = {
@@ -73,8 +74,6 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def _password(options: argparse.Namespace) -> str:
-    from keycluster.cli.common.secret_input import read_secret
-
     return read_secret(options.password_file, "Password of kmsuser")
 
 
@@ -122,8 +121,6 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
 
 
 def _connect(options: argparse.Namespace, output: Output) -> None:
-    import anyio
-
     async def act(client: KeyClient) -> CustomKeyStoresListEntry:
         store = await find_store(client, options.store)
         store_id = store.custom_key_store_id

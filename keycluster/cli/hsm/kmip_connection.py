@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY
-from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.output import CommandFailed, failing_on
 from keycluster.cli.common.text_files import read_text_file
+from keycluster.node.common.settings.addresses import AddressMalformed, split_address
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed, words_of
 from keycluster.node.hsm.kmip.messages import write_version
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason, Tag
@@ -25,7 +26,6 @@ from keycluster.node.hsm.kmip.ttlv import (
     item_bytes,
     structure,
 )
-from keycluster.node.settings.addresses import AddressMalformed, split_address
 
 REQUEST_S_MAX: Final = 30.0
 ADDRESS_HINT: Final = "give `advertised` from the [kmip] table of a member, and a certificate from the same cluster"
@@ -77,10 +77,8 @@ def connect(address: str, client: Path) -> Iterator[KmipConnection]:
 
     Converts network and protocol errors to `CommandFailed`.
     """
-    try:
+    with failing_on(AddressMalformed):
         host, port = split_address(address)
-    except AddressMalformed as error:
-        raise CommandFailed(str(error)) from None
     context = _tls_context(client)
     try:
         with (

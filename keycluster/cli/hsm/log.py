@@ -13,11 +13,11 @@ from keycluster.cli.common.hsm_tenant import with_officer
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm_officer import LogPart, ReadLog
-from keycluster.node.hsm.officer import Officer, OfficerFailed
+from keycluster.node.common.hsm_protocol.link_client import HsmLink, LinkLost
 from keycluster.node.hsm.state.log_files import LogChecker, LogDamaged, LogEntry, parse_file_name
 from keycluster.node.hsm.state.secrets import LOG_FOLDER
 from keycluster.node.hsm.tenant import KnownCluster, LogPosition
-from keycluster.node.hsm_protocol.link_client import HsmLink, LinkLost
+from keycluster.officer import Officer, OfficerFailed
 
 
 def show_log(options: argparse.Namespace, output: Output) -> int:

@@ -14,11 +14,11 @@ from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.seal_options import Seals, read_seals
 from keycluster.cli.common.secret_places import check_new_node
+from keycluster.node.common.settings.addresses import join_address, split_address
+from keycluster.node.common.settings.toml_file import ConfigError
+from keycluster.node.common.system.environment import real_environment
+from keycluster.node.common.system.variables import FILE_NAME
 from keycluster.node.hsm.config import HsmConfig, hsm_config_of, write_hsm_config
-from keycluster.node.settings.addresses import join_address, split_address
-from keycluster.node.settings.toml_file import ConfigError
-from keycluster.node.system.environment import real_environment
-from keycluster.node.system.variables import FILE_NAME
 
 REQUIRED: Final = ("node", "az", "address", "seal")
 OPTIONAL: Final = ("kmip_address", "s3_url", "env_file")

@@ -27,8 +27,8 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, DeleteKey, Spread
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import DeleteUser, HsmStatus, KeyDescribed, SetPassword, UserStatus
-from keycluster.node.hsm.officer import Officer, Outcome, Responses, read_status
 from keycluster.node.hsm.tenant import KMIP_CLIENT, KnownCluster
+from keycluster.officer import Officer, Outcome, Responses, read_status
 
 REMOVED_DISK_TEXT: Final = (
     "its disk, or a copy of it, may still have the masking keys. If that may be in the wrong hands, run "

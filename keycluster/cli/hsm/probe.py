@@ -11,11 +11,11 @@ import trio
 
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.secret_input import read_secret
+from keycluster.node.common.pkcs11 import softhsm
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.hsm.token.pkcs11.messages import Open
 from keycluster.node.hsm.token.pkcs11.probe import Feature, Need, Outcome, Report, probe
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, TokenSecrets, ask_once, make_token
-from keycluster.node.pkcs11 import softhsm
 
 
 def probe_module(options: argparse.Namespace, output: Output) -> int:

@@ -16,9 +16,9 @@ from keycluster.cluster.wire.approvals import (
 from keycluster.cluster.wire.hsm import Spread
 from keycluster.cluster.wire.hsm_custody import SetQuorum
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
-from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.officer.backup_client import read_custody
 from keycluster.node.hsm.tenant import KnownCluster
+from keycluster.officer import Officer
+from keycluster.officer.backup_client import read_custody
 
 
 def set_quorum(options: argparse.Namespace, output: Output) -> int:

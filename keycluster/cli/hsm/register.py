@@ -5,18 +5,15 @@ the region stores the certificate. The command is idempotent, and updates the re
 """
 
 import argparse
-from typing import TYPE_CHECKING
 
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.hsm_setup import tell_region
 from keycluster.cli.common.hsm_tenant import warn, with_officer
 from keycluster.cli.common.output import Output
 from keycluster.cluster.environment import Environment
-from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.tenant import CA_NAME, KnownCluster
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+from keycluster.officer import Officer
+lazy from keycluster import KeyClient
 
 
 def register(options: argparse.Namespace, output: Output) -> None:

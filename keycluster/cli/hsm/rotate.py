@@ -23,17 +23,21 @@ from keycluster.cli.hsm.backups import (
     new_backup_file,
     write_backup_file,
 )
-from keycluster.cli.hsm.custody_commands import RENEWAL_DAYS_DEFAULT
+from keycluster.cli.hsm.renewal_days import RENEWAL_DAYS_DEFAULT
 from keycluster.cluster.crypto.approvals import fingerprint
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_rotation import RotationState
+from keycluster.node.common.hsm_protocol.link_client import HsmMember, LinkLost
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
-from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.officer.backup_client import read_custody
-from keycluster.node.hsm.officer.journal import JOURNAL_NAME
-from keycluster.node.hsm.officer.rotation import (
+from keycluster.node.hsm.state.certificates import ClientCertificate
+from keycluster.node.hsm.state.expiries import effective_expiry_s
+from keycluster.node.hsm.tenant import KnownCluster
+from keycluster.officer import Officer
+from keycluster.officer.backup_client import read_custody
+from keycluster.officer.journal import JOURNAL_NAME
+from keycluster.officer.rotation import (
     RotationPlan,
     RotationProgress,
     begin_rotation,
@@ -46,10 +50,6 @@ from keycluster.node.hsm.officer.rotation import (
     survivors_tenant,
     valid_certificates,
 )
-from keycluster.node.hsm.state.certificates import ClientCertificate
-from keycluster.node.hsm.state.expiries import effective_expiry_s
-from keycluster.node.hsm.tenant import KnownCluster
-from keycluster.node.hsm_protocol.link_client import HsmMember, LinkLost
 
 DAY_S: Final = 86_400
 EXPOSED_TEXT: Final = (

@@ -1,9 +1,9 @@
 """`hsm status`: each member's health, its objects, and the partitions between members."""
 
 import argparse
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession, follow_rotation
 from keycluster.cli.common.output import Output, printable
@@ -14,13 +14,24 @@ from keycluster.cli.hsm.expiries import expiry_warnings
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm_officer import HsmStatus
-from keycluster.node.hsm.officer import Officer, OfficerFailed, Responses
-from keycluster.node.hsm.officer.health import clock_skews, find_partitions, settled_statuses
 from keycluster.node.hsm.state.retired_cas import MISSED_ROTATION
 from keycluster.node.hsm.state.rotation_attempts import open_attempt_text
 from keycluster.node.hsm.tenant import KnownCluster
+from keycluster.officer import Officer, OfficerFailed, Responses
+from keycluster.officer.health import clock_skews, find_partitions, settled_statuses
 
 SKEW_S_MAX: Final = 30
+
+
+class _Health(NamedTuple):
+    responses: dict[NodeId, HsmStatus | str]
+    """Each member's status, or the reason why it gave none."""
+    partitions: Mapping[NodeId, Collection[NodeId]]
+    removed: Responses[HsmStatus]
+    """The responses of the members that haven't confirmed their removal."""
+    skews: Mapping[NodeId, int]
+    rotation: str = ""
+    """Advice on an unfinished rotation of the cluster's CA, if there is one."""
 
 
 def status(options: argparse.Namespace, output: Output) -> int:
@@ -31,64 +42,87 @@ def status(options: argparse.Namespace, output: Output) -> int:
 
     Also returns 1 while a rotation of the cluster's CA is unfinished, or no member can use a needed device key.
     """
+    health = _collect(options)
+    rows = [_row(node, response, health.partitions.get(node, ())) for node, response in health.responses.items()]
+    value = _health_json(health)
+    output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value=value)
+    if not output.json:
+        _print_details(health, value, output)
+    return NOT_REACHED if _needs_attention(value) else 0
 
-    async def act(
-        officer: Officer, _known: KnownCluster, environment: Environment
-    ) -> tuple[dict[NodeId, HsmStatus | str], Responses[HsmStatus], dict[NodeId, int]]:
+
+def _collect(options: argparse.Namespace) -> _Health:
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> _Health:
         await follow_rotation(officer, save=lambda _: None)  # Saving would disturb a rotation that is running.
         with suppress(OfficerFailed):  # The table shows the reason.
             await officer.learn_members()
         statuses = await settled_statuses(officer)
-        return statuses, await officer.check_unconfirmed(), await clock_skews(officer, statuses, environment.clock)
+        removed, skews = await officer.check_unconfirmed(), await clock_skews(officer, statuses, environment.clock)
+        return _Health(statuses, find_partitions(statuses), removed, skews)
 
     session = OfficerSession(options)
-    responses, removed, skews = session.run(act, settles=False)
-    is_rotating = session.tenant.is_rotating
-    coordinators = {node for each in responses.values() if isinstance(each, HsmStatus) for node in each.coordinators}
-    is_interrupted = bool(coordinators) or session.tenant.proposed is not None
-    partitions = find_partitions(responses)
-    rows, members = [], list[Mapping[str, object]]()
-    for node, response in responses.items():
-        if isinstance(response, str):
-            rows.append([node, "", response, "", "", "", ""])
-            members.append({"Node": node, "Trouble": response})
-            continue
-        trouble, cut_off = response.trouble or response.token_trouble, partitions.get(node, ())
-        if not trouble and response.device_keys.trouble:
-            trouble = "its device key is unavailable"  # A warning below has the reason.
-        state = trouble or (f"serves, but is CUT OFF from {', '.join(cut_off)}" if cut_off else "serves")
-        token = f"{response.token_kind} {response.token_label}"
-        log = f"{response.log_entries:,} {response.log_head.hex()[:16]}"
-        rows.append([node, response.az, state, token, f"{response.keys:,}", f"{response.scarce:,}", log])
-        members.append(
-            _member_json(response, trouble) | {"CutOffFrom": list(cut_off), "ClockSkewSeconds": skews.get(node)}
-        )
-    responding = {*removed.received, *(node for node, reason in removed.missing.items() if MISSED_ROTATION in reason)}
-    unconfirmed = [{"Node": node, "Responds": node in responding} for node in (*removed.received, *removed.missing)]
-    value = {"Members": members, "Partitioned": bool(partitions), "UnconfirmedRemovals": unconfirmed}
-    value["ExpiryWarnings"] = expiring = expiry_warnings(responses.values())
-    value["IsRotating"] = is_rotating or is_interrupted
-    value["MissingDeviceKeys"] = missing = [key_json(key) for key in missing_keys(responses)]
-    output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value=value)
-    if not output.json:
-        _print_counts({node: each for node, each in responses.items() if isinstance(each, HsmStatus)}, output)
-        print("", *state_lines(responses), sep="\n")
-        _print_stores(members)
-        _print_key_files(members)
-        _print_skews(skews)
-        for warning in expiring:
-            print(f"warning: {warning}")
-        if partitions:
-            print("\nthe cluster is partitioned: a member that is cut off may serve users and keys that were revoked")
-        _print_unconfirmed(removed)
-        if is_rotating:
-            print("\na rotation is unfinished: run `keycluster hsm rotate --resume --backup FILE`")
-        elif coordinators:
-            print(f"\n{printable(open_attempt_text(min(coordinators)))}")
-        elif is_interrupted:
-            print("\na rotation was interrupted: start or remove the members that are down, and run it again")
-    has_trouble = any(member["Trouble"] for member in members)
-    return NOT_REACHED if partitions or responding or value["IsRotating"] or has_trouble or missing else 0
+    health = session.run(act, settles=False)
+    return health._replace(rotation=_unfinished_rotation(session, health.responses))
+
+
+def _unfinished_rotation(session: OfficerSession, responses: Mapping[NodeId, HsmStatus | str]) -> str:
+    if session.tenant.is_rotating:
+        return "a rotation is unfinished: run `keycluster hsm rotate --resume --backup FILE`"
+    if coordinators := {node for one in responses.values() if isinstance(one, HsmStatus) for node in one.coordinators}:
+        return printable(open_attempt_text(min(coordinators)))
+    if session.tenant.proposed is not None:
+        return "a rotation was interrupted: start or remove the members that are down, and run it again"
+    return ""
+
+
+def _trouble(response: HsmStatus) -> str:
+    of_device = "its device key is unavailable" if response.device_keys.trouble else ""  # A warning has the reason.
+    return response.trouble or response.token_trouble or of_device
+
+
+def _row(node: NodeId, response: HsmStatus | str, cut_off: Collection[NodeId]) -> list[str]:
+    if isinstance(response, str):
+        return [node, "", response, "", "", "", ""]
+    state = _trouble(response) or (f"serves, but is CUT OFF from {', '.join(cut_off)}" if cut_off else "serves")
+    token = f"{response.token_kind} {response.token_label}"
+    log = f"{response.log_entries:,} {response.log_head.hex()[:16]}"
+    return [node, response.az, state, token, f"{response.keys:,}", f"{response.scarce:,}", log]
+
+
+def _health_json(health: _Health) -> dict[str, Any]:
+    received, missing = health.removed.received, health.removed.missing
+    responding = {*received, *(node for node, reason in missing.items() if MISSED_ROTATION in reason)}
+    return {
+        "Members": [_member_json(node, health) for node in health.responses],
+        "Partitioned": bool(health.partitions),
+        "UnconfirmedRemovals": [{"Node": node, "Responds": node in responding} for node in (*received, *missing)],
+        "ExpiryWarnings": expiry_warnings(health.responses.values()),
+        "IsRotating": bool(health.rotation),
+        "MissingDeviceKeys": [key_json(key) for key in missing_keys(health.responses)],
+    }
+
+
+def _needs_attention(value: Mapping[str, Any]) -> bool:
+    return (
+        any(value[name] for name in ("Partitioned", "IsRotating", "MissingDeviceKeys"))
+        or any(member["Trouble"] for member in value["Members"])
+        or any(removal["Responds"] for removal in value["UnconfirmedRemovals"])
+    )
+
+
+def _print_details(health: _Health, value: Mapping[str, Any], output: Output) -> None:
+    _print_counts({node: each for node, each in health.responses.items() if isinstance(each, HsmStatus)}, output)
+    print("", *state_lines(health.responses), sep="\n")
+    _print_stores(value["Members"])
+    _print_key_files(value["Members"])
+    _print_skews(health.skews)
+    for warning in value["ExpiryWarnings"]:
+        print(f"warning: {warning}")
+    if health.partitions:
+        print("\nthe cluster is partitioned: a member that is cut off may serve users and keys that were revoked")
+    _print_unconfirmed(health.removed)
+    if health.rotation:
+        print(f"\n{health.rotation}")
 
 
 def _print_stores(members: Sequence[Mapping[str, Any]]) -> None:
@@ -140,13 +174,15 @@ def _print_counts(statuses: Mapping[NodeId, HsmStatus], output: Output) -> None:
         output.table(["OBJECTS", *counts], rows, value=None)
 
 
-def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
+def _member_json(node: NodeId, health: _Health) -> dict[str, Any]:
+    if isinstance(response := health.responses[node], str):
+        return {"Node": node, "Trouble": response}
     peers = [each for each in response.members if each.node != response.node and not each.is_removed]
     return {
         "ClusterId": response.cluster_id,
         "Node": response.node,
         "Az": response.az,
-        "Trouble": trouble,
+        "Trouble": _trouble(response),
         "Token": {
             "Kind": response.token_kind,
             "Label": response.token_label,
@@ -167,4 +203,6 @@ def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
         "KeyFilesOnDataDisk": list(response.key_files_on_data_disk),
         "Counts": {kind.title().replace("_", ""): count for kind, count in response.counts.items()},
         "UnsyncedSeconds": {each.node: round(each.unsynced_s, 1) for each in peers},
+        "CutOffFrom": list(health.partitions.get(node, ())),
+        "ClockSkewSeconds": health.skews.get(node),
     }

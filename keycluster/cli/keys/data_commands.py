@@ -7,32 +7,32 @@ the header, encrypted under the KMS key. `common/files.py` describes how files a
 import argparse
 import base64
 import itertools
-import json
 import os
 import stat
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Unpack
+from typing import Any, BinaryIO, Unpack
 
 import keycluster
 from keycluster.cli.common.arguments import context_of, input_path, path_or_stream
 from keycluster.cli.common.connection import add_connection_options, with_client
-from keycluster.cli.common.file_kinds import FileKind, kind_of
 from keycluster.cli.common.key_kinds import add_algorithm_option
 from keycluster.cli.common.key_names import KEY_HELP, key_id_of
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, reason
-from keycluster.cli.common.progress import byte_progress
 from keycluster.cli.common.secret_places import keep_stdout_private
 from keycluster.cli.common.text_files import TooLong, read_bytes
 from keycluster.cli.common.traits import Traits
 from keycluster.cli.keys import encryption_algorithms as algorithms
+from keycluster.cli.keys.ciphertext_text import base64_in
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
+lazy from keycluster import KeyClient
+lazy from keycluster.cli.common.file_kinds import FileKind, kind_of
+lazy from keycluster.cli.common.files import open_source, written
+lazy from keycluster.cli.common.progress import byte_progress
+lazy from keycluster.host.text import read_text
 
 PLAINTEXT_BYTES_MAX = 4096
 CIPHERTEXT_BYTES_MAX = 65_536  # Allows for 6,144 bytes in Base64 and UTF-16, with line breaks or inside JSON.
@@ -202,26 +202,16 @@ def _read_input(options: argparse.Namespace, limit: int) -> bytes:
 
 def _read_ciphertext(options: argparse.Namespace) -> bytes:
     """The ciphertext in Base64, or in the JSON that --json and AWS's tools print."""
-    from keycluster.host.text import read_text
-
     content = _read_input(options, CIPHERTEXT_BYTES_MAX)
     try:
-        text = read_text(content).strip()
-        if text.startswith("{"):
-            text = _ciphertext_in(text)
-        return base64.b64decode("".join(text.split()), validate=True)
-    except (ValueError, RecursionError) as error:  # binascii.Error is a ValueError.
+        return base64.b64decode(base64_in(read_text(content)), validate=True)
+    except RecursionError:
+        raise CommandFailed("the input is not Base64, and its JSON is nested too deeply") from None
+    except ValueError as error:  # binascii.Error is a ValueError.
         raise CommandFailed(
             f"the input is not Base64: {error}",
             hint="for a ciphertext as bytes: `base64 FILE | keycluster data decrypt`",
         ) from None
-
-
-def _ciphertext_in(answer: str) -> str:
-    found = json.loads(answer).get("CiphertextBlob")
-    if not isinstance(found, str):
-        raise ValueError("the JSON has no CiphertextBlob")  # noqa: TRY004
-    return found
 
 
 def _encrypt(options: argparse.Namespace, output: Output) -> None:
@@ -372,8 +362,6 @@ def _file_to_file(
     replaces: FileKind | None,
     is_secret: bool = False,
 ) -> None:
-    from keycluster.cli.common.files import open_source, written
-
     done = 0
 
     def count(bytes_read: int) -> None:

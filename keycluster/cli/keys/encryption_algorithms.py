@@ -5,14 +5,11 @@ caller lacks. So the symmetric algorithm is tried first, and RSA only if the reg
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import keycluster
 from keycluster.cluster.key_specs import KEY_SPECS, Family
-
-if TYPE_CHECKING:
-    from keycluster.cluster.wire.errors import KmsError
-
+lazy from keycluster.cluster.wire.errors import KmsError
 
 RSA_DEFAULT: Final = "RSAES_OAEP_SHA_256"
 RSA_CIPHERTEXT_BYTES: Final = frozenset(spec.size // 8 for spec in KEY_SPECS.values() if spec.family is Family.RSA)

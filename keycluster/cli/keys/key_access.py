@@ -2,22 +2,29 @@
 
 import argparse
 import sys
-import textwrap
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy import textwrap
 
 from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.connection import refused
 from keycluster.cli.common.key_names import with_key
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire import access
-    from keycluster.cluster.wire.errors import KmsError
-    from keycluster.reports.access_paths import AccessPath
-    from keycluster.reports.access_reports import PolicyPreview
-    from keycluster.reports.recent_calls import RecentCalls
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.authorisation.policy_problems import located
+lazy from keycluster.cluster.wire import access
+lazy from keycluster.cluster.wire.errors import KmsError
+lazy from keycluster.reports.access_paths import AccessPath
+lazy from keycluster.reports.access_reports import (
+    PolicyPreview,
+    condition_word,
+    current_exposures,
+    direction,
+    key_access,
+    policy_preview,
+    policy_risks,
+)
+lazy from keycluster.reports.recent_calls import COMMAND_SECONDS, RecentCalls, recent_calls
 
 WIDTH: Final = 100
 _INDENT: Final = " " * 15
@@ -28,6 +35,7 @@ _NOTES: Final = {
     "anyone": " (any account that isn't listed)",
     "provider": " (holders of this issuer's identity tokens)",
     "token": " (the holder of an identity token)",
+    "anchor": " (holders of this trust anchor's certificates)",
     "service principal": " (a service)",
 }
 
@@ -44,8 +52,6 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def show_access(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.reports.access_reports import current_exposures, key_access
-
     actions = [name if ":" in name else f"kms:{name}" for name in options.action or ()] or None
     report, name = with_key(
         options,
@@ -73,13 +79,10 @@ def show_access(options: argparse.Namespace, output: Output) -> None:
     lines += textwrap.wrap(f"Never listed: {report.not_covered}.", WIDTH)
     selected = [f"selected: {meaning}" for meaning in report.selected]
     output.result(report, lines=list(map(printable, (*selected, *lines))))
-    require_complete(report.omissions)
+    require_complete(report.left_out)
 
 
 def show_preview(options: argparse.Namespace, output: Output, text: str) -> None:
-    from keycluster.reports.access_reports import direction, policy_preview, policy_risks
-    from keycluster.reports.recent_calls import COMMAND_SECONDS, recent_calls
-
     async def act(client: KeyClient, key: str) -> tuple[PolicyPreview, RecentCalls]:
         preview = await policy_preview(client, key, text, progress=_progress("changes"))
         if preview.error is not None:
@@ -105,8 +108,6 @@ def show_preview(options: argparse.Namespace, output: Output, text: str) -> None
 
 def malformed(options: argparse.Namespace, text: str, error: KmsError) -> CommandFailed:
     """Converts PutKeyPolicy's error, with a hint at its position in the file."""
-    from keycluster.cluster.authorisation.policy_problems import located
-
     failure, problem = refused(error), located(text, error)
     if failure.hint is None and (problem.line, problem.column) != (1, 1):
         failure.hint = f"see {options.policy}, line {problem.line}, column {problem.column}"
@@ -165,12 +166,14 @@ def _entry(label: str, entry: access.ActionAccess, everything: Sequence[str] = (
 def _reasons(decision: access.AccessDecision) -> Iterator[str]:
     source = _source(decision.statement, decision.grant_id)
     yield f"by {source}" if source else f"because {decision.reason}"
-    for condition in decision.conditions:
+    for place, condition in enumerate(decision.conditions):
         own = _source(condition.statement, condition.grant_id)
         where = f" ({own})" if own and own != source else ""
-        yield f"{'if' if condition.effect == 'Allow' else 'unless'} {condition.text}{where}"
+        yield f"{condition_word(decision.conditions, place)} {condition.text}{where}"
+        if others := condition.other_grants:
+            yield f"or by {others:,} more grant{'s' * (others > 1)}, which `keycluster grant list` shows"
     if decision.has_more_conditions:
-        yield "other statements or grants may have further conditions"
+        yield "statements or grants that aren't listed may allow more requests, or deny some"
 
 
 def _source(statement: access.Statement | None, grant_id: str | None) -> str:

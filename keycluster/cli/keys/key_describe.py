@@ -1,4 +1,4 @@
-"""`keycluster key describe`: a key's metadata, aliases, tags, rotation, grants and last use.
+"""`keycluster key describe`: a key's metadata, aliases, tags, rotation, materials, grants and last use.
 
 Each part is a request with its own permission. A part that the caller may not see is marked, and the rest is shown.
 """
@@ -8,23 +8,28 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+lazy from msgspec.structs import replace
+
 import keycluster
 from keycluster.cli.common.completeness import require_complete
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.key_kinds import EXTERNAL, algorithms_of, expiry_of
 from keycluster.cli.common.key_names import all_aliases
 from keycluster.cli.common.output import Output, when
+from keycluster.cli.keys.key_materials import DISABLED_CURRENT_TEXT, has_disabled_current
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # A dataclass evaluates its fields' annotations, which would trigger a lazy import.
     from keycluster import KeyClient, Tag
     from keycluster.cluster.wire import operations as wire
+    from keycluster.cluster.wire.key_materials import ListKeyMaterialsResponse
 
 GRANTS_MAX: Final = 100
 """The table counts only one page, because a key may have 50,000 grants."""
 GRANT_LINES_MAX: Final = 10
-_INAPPLICABLE: Final = ("UnsupportedOperationException", "KMSInvalidStateException")
-"""The errors for a part that this type of key, or a key in this state, doesn't have."""
-_OWNER_ONLY: Final = ("Aliases", "Tags", "LastUsage")
+_INAPPLICABLE: Final = ("UnsupportedOperationException", "KMSInvalidStateException", "UnknownOperationException")
+"""The errors for a part that this type of key, a key in this state, or an older release doesn't have."""
+_OWNER_ONLY: Final = ("Aliases", "Tags", "Materials", "LastUsage")
 """No policy can let another account read these parts, so its description is complete without them."""
 
 
@@ -44,7 +49,7 @@ def describe(options: argparse.Namespace, output: Output) -> None:
 
     async def act(client: KeyClient) -> wire.KeyMetadata:
         key = (await client.describe_key(key_id=options.key)).key_metadata
-        for part in () if options.brief else _PARTS:
+        for part in () if options.brief else _parts_of(key):
             try:
                 fetch = _all_grants if output.json and part.json_key == "Grants" else part.fetch
                 found[part.json_key] = await fetch(client, key.arn or key.key_id)
@@ -57,7 +62,7 @@ def describe(options: argparse.Namespace, output: Output) -> None:
 
     key = with_client(options, act)
     rows = list(_metadata_rows(key))
-    for part in () if options.brief else _PARTS:
+    for part in () if options.brief else _parts_of(key):
         code = errors.get(part.json_key)
         if code is None:
             lines = part.lines(found[part.json_key]) or ["-"]
@@ -71,6 +76,10 @@ def describe(options: argparse.Namespace, output: Output) -> None:
     output.table(["", ""], rows, value={"KeyMetadata": key, **found, **({"Errors": errors} if errors else {})})
     missing = {name: code for name, code in errors.items() if code not in _INAPPLICABLE and name not in withheld}
     require_complete(f"{name} can't be read: {code}" for name, code in missing.items())
+
+
+def _parts_of(key: wire.KeyMetadata) -> list[_Part]:
+    return [part for part in _PARTS if part.json_key != "Materials" or key.key_spec == SYMMETRIC_DEFAULT]
 
 
 def _metadata_rows(key: wire.KeyMetadata) -> Iterator[list[str]]:
@@ -105,8 +114,6 @@ async def _tags(client: KeyClient, arn: str) -> tuple[Tag, ...]:
 
 
 async def _all_grants(client: KeyClient, arn: str) -> wire.ListGrantsResponse:
-    from msgspec.structs import replace
-
     pages = [page async for page in client.paginate(client.list_grants, key_id=arn, limit=GRANTS_MAX)]
     return replace(pages[-1], grants=tuple(grant for page in pages for grant in page.grants))
 
@@ -117,6 +124,12 @@ def _rotation_lines(status: wire.GetKeyRotationStatusResponse) -> list[str]:
     if not status.key_rotation_enabled:
         return ["off", *waiting]
     return [f"every {status.rotation_period_in_days} days, next at {when(status.next_rotation_date)}", *waiting]
+
+
+def _material_lines(listed: ListKeyMaterialsResponse) -> list[str]:
+    disabled = sum(one.disabled_date is not None for one in listed.materials)
+    count = f"{len(listed.materials)}" + f", {disabled} disabled: see `keycluster key rotations`" * bool(disabled)
+    return [count, *[DISABLED_CURRENT_TEXT] * has_disabled_current(listed)]
 
 
 def _grant_lines(page: wire.ListGrantsResponse) -> list[str]:
@@ -143,6 +156,13 @@ _PARTS: Final = (
         "kms:GetKeyRotationStatus",
         lambda client, arn: client.get_key_rotation_status(key_id=arn),
         _rotation_lines,
+    ),
+    _Part(
+        "materials",
+        "Materials",
+        "kms:ListKeyRotations",
+        lambda client, arn: client.list_key_materials(key_id=arn),
+        _material_lines,
     ),
     _Part(
         "grants",

@@ -7,7 +7,7 @@ import argparse
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import keycluster
 from keycluster.cli.common.arguments import context_of
@@ -24,10 +24,8 @@ from keycluster.cli.common.key_names import KEY_HELP
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.client.default_messages import default_message
 from keycluster.client.related_keys import are_related, in_region, is_alias, multi_region_id, related_key
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.errors import KeyclusterError
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.wire.errors import KeyclusterError
 
 DESCRIPTION: Final = (
     "Encrypts in each region and decrypts in all, and names missing replicas, aliases and permissions. Run it with the "

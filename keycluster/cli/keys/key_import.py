@@ -4,7 +4,7 @@ import argparse
 import re
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keycluster.cli.common.arguments import moment_of
 from keycluster.cli.common.connection import region_command, with_client
@@ -13,11 +13,11 @@ from keycluster.cli.common.key_names import KEY_HELP, with_key
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.text_files import read_bytes
 from keycluster.cluster.key_specs import KEY_SPECS
-from keycluster.cluster.wire.errors import IncorrectKeyMaterialException
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.operations import ImportKeyMaterialResponse, KeyMetadata
+lazy from keycluster import KeyClient
+lazy from keycluster.client.key_material import NEW_MATERIAL, BadMaterial, import_material, material_of
+lazy from keycluster.cluster.wire.errors import IncorrectKeyMaterialException
+lazy from keycluster.cluster.wire.operations import ImportKeyMaterialResponse, KeyMetadata
+lazy from keycluster.reports.kept_settings import material_expiry
 
 FILE_BYTES_MAX: Final = 65_536  # An RSA-4096 key in PEM is 3,300 bytes, and may come with certificates.
 WRAPPING_KEY_SPECS: Final = ("RSA_2048", "RSA_3072", "RSA_4096")
@@ -98,9 +98,6 @@ def _expiry(text: str) -> datetime | str:
 
 
 def _import(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.client.key_material import NEW_MATERIAL, BadMaterial, import_material, material_of
-    from keycluster.reports.kept_settings import material_expiry
-
     content = read_bytes(options.file, "key material", bytes_max=FILE_BYTES_MAX)
     expires = material_expiry(options.expires, never=NEVER)
     valid_to = None if isinstance(expires, str) else expires.timestamp()

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple
 
 from keycluster.cli.common.arguments import STANDARD_STREAM, input_path, path_or_stream
 from keycluster.cli.common.connection import region_command, with_client
@@ -26,9 +26,9 @@ from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.progress import byte_progress
 from keycluster.cluster.key_specs import GENERATE_VERIFY_MAC, KEY_SPECS, SIGN_VERIFY
 from keycluster.host.files import FileTooLong, read_stream
-
-if TYPE_CHECKING:
-    from keycluster.cli.keys.signature_inputs import SavedSignature
+lazy from keycluster.cli.common.files import open_source, written
+lazy from keycluster.cli.keys.signature_inputs import ML_DSA, SavedSignature, message_to_sign, read_saved, whole_message
+lazy from keycluster.client.key_material import public_key_pem
 
 RSA_DEFAULT: Final = "RSASSA_PSS_SHA_256"  # RFC 8017, section 8 requires PSS in new applications.
 SIGNATURE_BYTES_MAX: Final = 6_144  # AWS's limit. The longest signature, ML-DSA-87's, has 4,627 bytes.
@@ -160,8 +160,6 @@ def _verify(options: argparse.Namespace, output: Output) -> None:
 
 
 def _signing(options: argparse.Namespace, output: Output, source: BinaryIO, algorithm: str | None) -> _Signing:
-    from keycluster.cli.keys.signature_inputs import ML_DSA, message_to_sign
-
     public_key, arn = b"", None
     if algorithm is None or algorithm == ML_DSA:
         with _looking_up(is_spared=algorithm is None):
@@ -210,8 +208,6 @@ def _check_mac(options: argparse.Namespace, output: Output) -> None:
 
 def _mac_input(options: argparse.Namespace, algorithm: str | None) -> tuple[bytes, str]:
     """Reads the message for a MAC, and returns it with the algorithm, which defaults to the key's."""
-    from keycluster.cli.keys.signature_inputs import whole_message
-
     with _source(options) as source, _reading(options.input):
         message = whole_message(source, "HMAC", hint="for any file: `sha256sum < FILE | keycluster data mac --key KEY`")
     if algorithm is not None:
@@ -224,8 +220,6 @@ def _mac_input(options: argparse.Namespace, algorithm: str | None) -> tuple[byte
 
 
 def _public_key(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.client.key_material import public_key_pem
-
     if options.der and options.out is None and not output.json and sys.stdout is not None and sys.stdout.isatty():
         raise CommandFailed(
             "DER is binary, and can't be printed to a terminal", hint="give --out FILE, or leave out --der", status=2
@@ -262,9 +256,6 @@ def _read_saved(
     options: argparse.Namespace, path: Path, usage: str, *, member: str, algorithm_member: str
 ) -> SavedSignature:
     """Reads a signature or a MAC. Malformed content counts as invalid (status 1), a read failure as an error."""
-    from keycluster.cli.common.files import open_source
-    from keycluster.cli.keys.signature_inputs import read_saved
-
     if path is STANDARD_STREAM and options.input is None:
         raise CommandFailed("only one input can be standard input", hint="give --in FILE", status=2)
     hint = "pass the signed file or the message with --in"
@@ -288,8 +279,6 @@ def _read_saved(
 
 @contextmanager
 def _source(options: argparse.Namespace) -> Iterator[BinaryIO]:
-    from keycluster.cli.common.files import open_source
-
     if options.input is not None:
         with open_source(options.input) as file:
             yield file
@@ -315,7 +304,6 @@ Deliver = Callable[[Any, bytes, str], None]
 @contextmanager
 def _result(options: argparse.Namespace, output: Output, *, source: BinaryIO | None = None) -> Iterator[Deliver]:
     """Delivers a result to standard output or --out. The file is opened first, so that a signature can be saved."""
-    from keycluster.cli.common.files import written
 
     def check(target: Path) -> None:
         if source is not None and os.path.samestat(target.stat(), os.fstat(source.fileno())):

@@ -12,6 +12,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import BinaryIO, Final, NamedTuple
 
+lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
+
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.key_specs import DIGEST, EXTERNAL_MU, RAW
 from keycluster.host.text import read_text
@@ -56,8 +58,6 @@ def _pieces(source: BinaryIO, progress: Callable[[int], None]) -> Iterator[bytes
 
 def _mu(pieces: Iterator[bytes], public_key: bytes) -> bytes:
     """The message representative of FIPS 204, algorithms 2 and 7, with an empty context."""
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
-
     bare_key = load_der_public_key(public_key).public_bytes(Encoding.Raw, PublicFormat.Raw)
     mu = hashlib.shake_256(hashlib.shake_256(bare_key).digest(MU_BYTES))
     mu.update(b"\x00\x00")  # Pure ML-DSA, and the context's length.

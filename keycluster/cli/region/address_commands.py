@@ -2,17 +2,17 @@
 
 import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keycluster.cli.common.addresses import update_endpoints_file
 from keycluster.cli.common.arguments import public_url
 from keycluster.cli.common.connection import region_command, with_client
-from keycluster.cli.common.nouns import noun
+from keycluster.cli.common.nouns import add_group, noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.nodes import ListNodesResponse
+lazy from keycluster import KeyClient
+lazy from keycluster.cli.common.text_files import read_text_file
+lazy from keycluster.cluster.wire.nodes import ListNodesResponse
+lazy from keycluster.reports.kept_settings import kept
 
 SET_DESCRIPTION: Final = (
     "Sets the URL of the load balancer or DNS name that leads to all nodes. `keycluster env` and saved credentials "
@@ -22,8 +22,7 @@ SET_DESCRIPTION: Final = (
 
 
 def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    address = noun(commands, "region").add_parser("address", help="manage the region's public address")
-    verbs = address.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    verbs = add_group(noun(commands, "region"), "address", "manage the region's public address")
     set_parser = region_command(verbs, "set", "set the public address", _set, description=SET_DESCRIPTION, custody=True)
     set_parser.add_argument("url", type=public_url, metavar="URL", help="as in https://kms.example.net")
     trust = set_parser.add_mutually_exclusive_group()
@@ -35,9 +34,6 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def _set(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.common.text_files import read_text_file
-    from keycluster.reports.kept_settings import kept
-
     pem = None if options.ca_file is None else read_text_file(options.ca_file, "CA certificates")
     if pem is not None and "PRIVATE KEY" in pem:
         raise CommandFailed(f"{options.ca_file} has a private key: give a file with only the CA's certificates")

@@ -24,6 +24,7 @@ from keycluster.cluster.wire.nodes import NODE_HEADER, PROBE_USER_AGENT, PublicA
 from keycluster.health.region import AddressTest, RegionHealth
 from keycluster.host.dialling.signing import signed_headers
 from keycluster.host.dialling.trust import trusting
+from keycluster.node.kms.upkeep.identity.session_token import is_temporary, session_token
 
 REQUEST_S_MAX: Final = 5.0
 ATTEMPTS_PER_NODE: Final = 2
@@ -144,6 +145,8 @@ def _failure(status: int, body: bytes) -> str | None:
 def _signed_headers(url: str, region: Endpoints, now: float) -> dict[str, str]:
     access_key = region.credentials.access_key_id, region.credentials.secret_access_key
     headers = {"content-type": "application/x-www-form-urlencoded"}
+    if is_temporary(access_key[0]):
+        headers["x-amz-security-token"] = session_token(access_key[1].encode())
     headers = signed_headers(
         "POST", url, headers, BODY, service="sts", region=region.region, access_key=access_key, now=now
     )

@@ -17,14 +17,14 @@ from keycluster.cli.common.environment_file import read_environment_file, use_bu
 from keycluster.cli.common.installation import service_of
 from keycluster.cli.common.node_setup import become_owner
 from keycluster.cli.common.output import CommandFailed, reason
-from keycluster.cli.common.seal_check import check_with_seals
-from keycluster.node.config import NODE_TABLES, config_of
-from keycluster.node.daemon.service_variables import default_file
-from keycluster.node.daemon.users import as_editor
+from keycluster.cli.common.seal_check import Config, check_with_seals
+from keycluster.node.common.daemon.service_variables import default_file
+from keycluster.node.common.daemon.users import as_editor
+from keycluster.node.common.settings.toml_file import ConfigError, load_toml, unknown_names
+from keycluster.node.common.system.variables import FILE_NAME, has_credentials
 from keycluster.node.hsm.config import HSM_TABLES, hsm_config_of, is_hsm_config
-from keycluster.node.settings.toml_file import ConfigError, load_toml, unknown_names
-from keycluster.node.startup.findings import Config, Finding, NextStart, skipped, warning
-from keycluster.node.system.variables import FILE_NAME, has_credentials
+from keycluster.node.kms.config import NODE_TABLES, config_of
+from keycluster.node.kms.startup.findings import Finding, NextStart, skipped, warning
 
 OTHERS_WRITE: Final = 0o022
 

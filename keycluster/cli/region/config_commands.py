@@ -7,7 +7,13 @@ from typing import Final
 
 from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.nouns import noun
-from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.common.output import CommandFailed, Output, failing_on, printable
+lazy from keycluster.cli.common.environment_file import read_environment_file
+lazy from keycluster.cli.region.config_check import check_config
+lazy from keycluster.node.common.daemon.service_variables import replace_environment
+lazy from keycluster.node.common.daemon.users import as_editor, become_editor
+lazy from keycluster.node.common.settings.toml_file import ConfigError
+lazy from keycluster.node.common.system.variables import overridden
 
 CHECK_DESCRIPTION: Final = (
     "Runs the start-up checks of a node or an HSM node without starting it: it reads the configuration, tries the "
@@ -44,13 +50,6 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 def _check(options: argparse.Namespace, output: Output) -> int:
     hardened()  # The check opens the node's secrets.
-    from keycluster.cli.common.environment_file import read_environment_file
-    from keycluster.cli.region.config_check import check_config
-    from keycluster.node.daemon.service_variables import replace_environment
-    from keycluster.node.daemon.users import as_editor, become_editor
-    from keycluster.node.settings.toml_file import ConfigError
-    from keycluster.node.system.variables import overridden
-
     variables, exists = None, os.path.lexists(options.file)
     if options.env_file is not None:
         with as_editor(options.env_file):
@@ -61,10 +60,8 @@ def _check(options: argparse.Namespace, output: Output) -> int:
         message = f"{options.file} can't be read by user {os.geteuid()}, as whom the check runs with {options.env_file}"
         raise CommandFailed(message, hint="put the file where that user can read it")
     replace_environment(overridden(os.environ, variables or {}))  # The seals' programs inherit some of them.
-    try:
+    with failing_on(ConfigError):
         findings = check_config(options.file, variables=variables, writes_probe=options.write_probe)
-    except ConfigError as error:
-        raise CommandFailed(str(error)) from None
     errors, warnings, skipped = (
         [finding.text for finding in findings if finding.kind == kind] for kind in ("error", "warning", "skipped")
     )

@@ -3,33 +3,60 @@
 import argparse
 import sys
 from collections.abc import AsyncIterator
+from typing import Final
+
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives.hashes import SHA256
 
 from keycluster import KeyClient
 from keycluster.cli.common.approving_client import get_approved
 from keycluster.cli.common.connection import with_client
-from keycluster.cli.common.listings import all_access_keys, all_join_tokens, all_organisation_accounts, all_services
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cluster.crypto.approvals import fingerprint
 from keycluster.cluster.wire.custody import CustodyStatus, QuorumOfficer
+from keycluster.reports.listings import (
+    all_access_keys,
+    all_accounts,
+    all_bindings,
+    all_issuers,
+    all_join_tokens,
+    all_organisation_accounts,
+    all_people,
+    all_services,
+)
+lazy from keycluster.cli.common.officer_keys import read_quorum, with_kept_validity
+lazy from keycluster.cluster.wire.nodes import PublicAddress
+lazy from keycluster.reports.impacts.accounts import label
+lazy from keycluster.reports.impacts.operators import described
+lazy from keycluster.reports.issuer_sources import discovery_source
+
+CHANGE_COLUMNS: Final = ("TIME", "EVENT", "CALLER", "APPROVED BY", "CHANGE")
+IN_FORCE: Final = "in force now, however long ago it was set up. Check that each is yours:"
 
 
 def list_changes(options: argparse.Namespace, output: Output) -> None:
     status = with_client(options, lambda client: client.describe_custody())
+    output.table(CHANGE_COLUMNS, change_rows(status), value={"Changes": status.changes})
+    if not output.json:
+        print(unlisted_changes(status), file=sys.stderr)
+
+
+def change_rows(status: CustodyStatus) -> list[list[str]]:
     changes = sorted(
         ((kind.event, one) for kind in status.changes for one in kind.changes), key=lambda pair: pair[1].time
     )
-    rows = [
+    return [
         [when(one.time), event, one.caller, ", ".join(one.approved_by) or "-", one.description]
         for event, one in changes
     ]
-    output.table(["TIME", "EVENT", "CALLER", "APPROVED BY", "CHANGE"], rows, value={"Changes": status.changes})
-    if not output.json:
-        more = "".join(f"earlier {kind.event} events, " for kind in status.changes if kind.has_more)
-        print(
-            f"not listed: {more}changes older than 30 days, and any from before region version 5. "
-            "`keycluster audit query --custody` searches the trail",
-            file=sys.stderr,
-        )
+
+
+def unlisted_changes(status: CustodyStatus) -> str:
+    more = "".join(f"earlier {kind.event} events, " for kind in status.changes if kind.has_more)
+    return (
+        f"not listed: {more}changes older than 30 days, and any from before region version 5. "
+        "`keycluster audit query --custody` searches the trail"
+    )
 
 
 def show(options: argparse.Namespace, output: Output) -> None:
@@ -44,8 +71,6 @@ def show(options: argparse.Namespace, output: Output) -> None:
 
 
 def set_quorum(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.common.officer_keys import read_quorum, with_kept_validity
-
     quorum = read_quorum(options)
     officers = [QuorumOfficer(name=one.name, public_key=one.public_key) for one in quorum.officers]
 
@@ -83,8 +108,29 @@ def collect(options: argparse.Namespace, output: Output) -> None:
     output.result({"Request": options.request_id}, lines=[line])
 
 
-async def _inventory(client: KeyClient) -> AsyncIterator[str]:
-    """Yields everything that a custody operation has set up, and that may still have an effect."""
+async def in_force(client: KeyClient) -> list[str]:
+    """For a review after a theft. The list of changes has only recent ones, which a thief can crowd out.
+
+    A lock-out has ended the earlier access keys, and roots' new ones are the operator's own work.
+    """
+    status = await client.describe_custody()
+    officers = [f"officer {one.name} with the key {fingerprint(one.public_key)}" for one in status.officers]
+    found = [f"a quorum of {status.threshold}, for {status.valid_seconds:,} s", *officers] if status.threshold else []
+    found += [item async for item in _inventory(client, only_operators_keys=True)]
+    closing = (one for one in await all_accounts(client) if one.state == "Closing")
+    found += (f"closure of account {label(one)}, which destroys its keys at {when(one.closes_at)}" for one in closing)
+    if (guardrail := (await client.get_guardrail()).policy) is not None:
+        found.append(f"guardrail {' '.join(guardrail.split())}")
+    if people := sum(one.revoked is None for one in await all_people(client)):
+        found.append(f"people who may sign on: {people:,}. `keycluster operator list` must show leavers as revoked")
+    return found
+
+
+async def _inventory(client: KeyClient, *, only_operators_keys: bool = False) -> AsyncIterator[str]:
+    """Yields everything that a custody operation has set up, and that may still have an effect.
+
+    Each line has every field that decides who gains what, or a thief changes that field of the operator's own entry.
+    """
     # Tokens come before nodes: a token that is used in between then appears in one of the two lists.
     for token in await all_join_tokens(client):
         if token.used_by is None:
@@ -95,21 +141,34 @@ async def _inventory(client: KeyClient) -> AsyncIterator[str]:
     if status.backups is not None and status.backups.recovery_key:
         yield f"recovery key {status.backups.recovery_key}: prove that its shares work, with `backup verify --decrypt`"
     for key in await all_access_keys(client):
-        if (key.principal or ":root").endswith(":root"):
+        if (key.operator and key.active) if only_operators_keys else (key.principal or ":root").endswith(":root"):
             holder = f"an operator with the scope {key.scope}" if key.operator else "the root"
             kind = "access key" if key.active else "deactivated access key"
             yield f"{kind} {key.access_key_id} of {holder}, in account {key.account}"
     for link in (await client.list_region_links()).links:
-        yield f"link to region {link.peer_region} ({link.state}), for the accounts {', '.join(link.accounts)}"
-    async for page in client.paginate(client.list_issuers):
-        for issuer in page.issuers:
-            yield f"issuer {issuer.url}, with the keys {', '.join(issuer.key_fingerprints)}"
+        peer = f", with the fingerprint {link.peer_fingerprint}" if link.peer_fingerprint else ""
+        yield f"link to region {link.peer_region} ({link.state}), for the accounts {', '.join(link.accounts)}{peer}"
+    for issuer in await all_issuers(client):
+        source = "a file" if issuer.discovery is None else discovery_source(issuer.discovery)
+        keys, audiences = ", ".join(issuer.key_fingerprints), ", ".join(issuer.audiences)
+        yield f"issuer {issuer.url}, with the keys {keys} from {source}, for the audiences {audiences}"
+    for binding in await all_bindings(client):
+        left = "" if binding.accounts_left is None else f", and can open {binding.accounts_left:,} accounts"
+        yield f"{described(binding)}. It is recorded in account {binding.account}{left}"
     for service in await all_services(client):
         yield f"service {service.name} of account {service.account}"
     for entry in await all_organisation_accounts(client):
-        yield f"account {entry.account} in organisation {entry.organisation_id}"
+        path = f", at {entry.path}" if entry.path else ""
+        yield f"account {entry.account} in organisation {entry.organisation_id}{path}"
     if (address := (await client.list_nodes()).public_address) is not None:
-        yield f"public address {address.url}"
+        yield f"public address {address.url}, with {_authorities_of(address)}"
+
+
+def _authorities_of(address: PublicAddress) -> str:
+    if address.ca_certificates is None:
+        return "the system's CAs" if address.uses_system_cas else "the region's CA"
+    authorities = x509.load_pem_x509_certificates(address.ca_certificates.encode())
+    return f"the CAs {', '.join(one.fingerprint(SHA256()).hex() for one in authorities)}"
 
 
 def _quorum_lines(status: CustodyStatus) -> list[str]:

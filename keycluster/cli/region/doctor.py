@@ -13,15 +13,18 @@ from typing import Any, Final
 import trio
 from cryptography import x509
 
-from keycluster import Endpoints
-from keycluster.cli.common.connection import client_for, endpoints_file, read_region, stored_access_key
+from keycluster import Endpoints, KeyClient
+from keycluster.cli.common.connection import client_for, endpoints_file, read_region
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.region.node_reports import STATUS_S_MAX, RegionReports
+from keycluster.cluster.wire.admin import TheftItemStatus
 from keycluster.health.catalogue import CHECKS, Result, run_checks
 from keycluster.health.findings import Finding, Severity, counted
-from keycluster.health.region import CaFile, RegionHealth
+from keycluster.health.region import CaFile, Operators, RegionHealth
 from keycluster.host.files import read_file
 from keycluster.host.text import read_text
+from keycluster.reports.listings import all_access_keys, all_bindings
+from keycluster.reports.theft_items import described_theft, latest_theft, theft_items
 
 _LABELS: Final = {"ok": "ok", "critical": "CRITICAL", "warning": "WARNING", "unknown": "NOT CHECKED"}
 _INDENT: Final = " " * 13
@@ -34,7 +37,6 @@ def doctor(options: argparse.Namespace, output: Output) -> int:
     if unknown := [name for name in options.ignore if name not in names]:
         raise CommandFailed(f"there is no check {unknown[0]}", hint=f"the checks are {', '.join(names)}")
     region = read_region(endpoints_file(options), options.region)
-    stored_access_key(region)  # The probe of the public address signs with it.
     client_for(region, options.timeout)  # Raises CommandFailed if the CA file is unusable.
     if not output.json and sys.stderr.isatty():
         print(f"testing the nodes of {printable(region.region)} and its public address…", file=sys.stderr, flush=True)
@@ -57,7 +59,8 @@ async def examine(region: Endpoints, seconds_max: float) -> RegionHealth:
     await reports.wait_for_slow_nodes(seconds_max)
     if reports.is_refused:
         troubles = "; ".join(sorted({answer.trouble for answer in reports.answers.values()}))
-        message = f"access key {region.credentials.access_key_id} is refused: {troubles}"
+        key = region.credentials.access_key_id
+        message = f"{f'access key {key} is' if key else 'the credentials are'} refused: {troubles}"
         raise CommandFailed(message, hint="use the endpoints file of an operator")
     await reports.self_test(seconds_max)
     status = await reports.ask_region(lambda client: client.node_status())
@@ -66,8 +69,23 @@ async def examine(region: Endpoints, seconds_max: float) -> RegionHealth:
     nodes = await reports.ask_region(lambda client: client.list_nodes())
     authority = None if isinstance(nodes, str) else nodes.authority
     ca_file = await trio.to_thread.run_sync(_read_ca_file, region.ca_file, authority) if authority else None
+    operators = await reports.ask_region(_read_operators)
+    left = await reports.ask_region(_open_theft_items)
+    theft = await reports.ask_region(described_theft)
     await reports.test_address()
-    return replace(reports.health, rotation=rotation, own_clock_offset_s=offset_s, ca_file=ca_file, is_self_tested=True)
+    health = replace(reports.health, rotation=rotation, own_clock_offset_s=offset_s, ca_file=ca_file)
+    stolen = () if isinstance(theft, str) else theft.undeclared_nodes
+    return replace(health, operators=operators, open_theft_items=left, undeclared_thefts=stolen, is_self_tested=True)
+
+
+async def _read_operators(client: KeyClient) -> Operators:
+    bindings = await all_bindings(client)
+    return Operators([key for key in await all_access_keys(client) if key.operator and key.active], bindings)
+
+
+async def _open_theft_items(client: KeyClient) -> Counter[str]:
+    items = () if await latest_theft(client) is None else await theft_items(client)
+    return Counter(item.kind for item in items if item.status == TheftItemStatus.OPEN)
 
 
 def _read_ca_file(path: str, authority: bytes) -> CaFile | None:

@@ -6,6 +6,7 @@ from typing import Final
 from keycluster.cli.common.connection import region_command
 from keycluster.cli.common.nouns import SUMMARIES
 from keycluster.cli.common.output import Output
+lazy from keycluster.cli.region.doctor import doctor
 
 DESCRIPTION: Final = (
     "Checks whether the region is fit for production, and prints a remedy for each finding. Every node tests its "
@@ -36,6 +37,4 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def _doctor(options: argparse.Namespace, output: Output) -> int:
-    from keycluster.cli.region.doctor import doctor
-
     return doctor(options, output)

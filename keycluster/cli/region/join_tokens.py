@@ -6,20 +6,21 @@ import re
 import sys
 from pathlib import Path
 from typing import Final
+lazy import termios
 
 from keycluster.cli.common.connection import with_client
-from keycluster.cli.common.listings import all_join_tokens
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
 from keycluster.cli.common.text_files import STANDARD_INPUT, input_lines, read_bytes
 from keycluster.host.text import read_text
+from keycluster.reports.listings import all_join_tokens
+lazy from keycluster.node.kms.upkeep.membership.join_token import parse_join_token
 
 BYTES_MAX: Final = 16_384  # The longest token has 2,900 characters, and may be in UTF-16 and within JSON.
 
 
 def issue(options: argparse.Namespace, output: Output) -> None:
     """Prints a new token, or revokes it if that fails. Raises CommandFailed."""
-    from keycluster.node.membership.join_token import parse_join_token
 
     def revoke() -> None:
         token_id = parse_join_token(issued.token).token_id.hex()
@@ -69,7 +70,9 @@ def read_token(path: Path | None) -> str:
     text = text.strip()
     try:
         token = str(json.loads(text)["Token"]) if text.startswith("{") else text
-    except (ValueError, KeyError, RecursionError) as error:
+    except RecursionError:
+        raise CommandFailed(f"{path or STANDARD_INPUT} has no join token: the JSON is nested too deeply") from None
+    except (ValueError, KeyError) as error:
         raise CommandFailed(f"{path or STANDARD_INPUT} has no join token: {error}") from None
     if not token:
         raise CommandFailed(f"{path or STANDARD_INPUT} has no join token: it is empty")
@@ -79,8 +82,6 @@ def read_token(path: Path | None) -> str:
 def _from_input() -> str:
     if sys.stdin is None or not sys.stdin.isatty():
         return _read_lines()
-    import termios  # Windows has none, and can issue tokens.
-
     before, modes = termios.tcgetattr(0), termios.tcgetattr(0)
     modes[3] &= ~termios.ECHO  # The local modes.
     termios.tcsetattr(0, termios.TCSADRAIN, modes)

@@ -8,6 +8,11 @@ from keycluster.cli.common.connection import read_region
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.readiness import check_ready, is_sealed, monitoring_url
+lazy from keycluster.client.endpoints import read_json
+lazy from keycluster.node.common.settings.addresses import split_address
+lazy from keycluster.node.common.settings.toml_file import ConfigError, load_toml
+lazy from keycluster.node.hsm.config import hsm_config_of, is_hsm_config
+lazy from keycluster.node.kms.config import NodeConfig, config_of
 
 DESCRIPTION: Final = (
     "Requests /ready from a node's monitoring port. The exit status is 0 if the node is ready, and otherwise 1, with "
@@ -37,11 +42,6 @@ def _run(options: argparse.Namespace, output: Output) -> None:
 
 
 def _check_configured(path: Path) -> None:
-    from keycluster.node.config import NodeConfig, config_of
-    from keycluster.node.hsm.config import hsm_config_of, is_hsm_config
-    from keycluster.node.settings.addresses import split_address
-    from keycluster.node.settings.toml_file import ConfigError, load_toml
-
     try:
         table = load_toml(path)
         config = (hsm_config_of if is_hsm_config(table) else config_of)(table, folder=path.absolute().parent)
@@ -58,8 +58,6 @@ def _check_configured(path: Path) -> None:
 
 
 def _dev_urls(directory: Path) -> list[str]:
-    from keycluster.client.endpoints import read_json
-
     read_region(directory, None)  # Raises CommandFailed if the file is missing or malformed.
     nodes = [node for region in read_json(directory)["regions"].values() for node in region["nodes"]]
     urls = [str(node["metrics"]) for node in nodes if node.get("metrics")]

@@ -19,23 +19,28 @@ from keycluster.cluster.environment import Bucket, Environment, ObjectStoreUnfit
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
-from keycluster.node.archive.log_comparison import ArchiveEnd, ArchiveNotChecked, check_same_entries, find_archive_end
-from keycluster.node.config import NodeConfig, node_hosts
-from keycluster.node.consensus.peer_histories import read_reports
-from keycluster.node.daemon.kms import OpenDataDirectory, open_folder
-from keycluster.node.daemon.service_variables import default_file
-from keycluster.node.identity.certificates import certified_for
-from keycluster.node.membership.quorum_witness import saw_quorum_go
-from keycluster.node.membership.recovery import (
+from keycluster.node.common.daemon.service_variables import default_file
+from keycluster.node.common.object_stores.directory_archive import open_archive
+from keycluster.node.common.seals.sealing import SealedFile
+from keycluster.node.kms.config import NodeConfig, node_hosts
+from keycluster.node.kms.daemon import OpenDataDirectory, open_folder
+from keycluster.node.kms.upkeep.archive.log_comparison import (
+    ArchiveEnd,
+    ArchiveNotChecked,
+    check_same_entries,
+    find_archive_end,
+)
+from keycluster.node.kms.upkeep.consensus.peer_histories import read_reports
+from keycluster.node.kms.upkeep.data_directory import is_rolled_back
+from keycluster.node.kms.upkeep.identity.certificates import certified_for
+from keycluster.node.kms.upkeep.membership.quorum_witness import saw_quorum_go
+from keycluster.node.kms.upkeep.membership.recovery import (
     RecoveryRefused,
     Survivor,
     check_others_are_gone,
     go_on_alone,
     look_at_survivor,
 )
-from keycluster.node.object_stores.directory_archive import open_archive
-from keycluster.node.seals.sealing import SealedFile
-from keycluster.node.storage.data_directory import is_rolled_back
 
 KEPT_OUT: Final = (
     "applications are kept out until you have repeated the lost revocations (docs/operate/runbook.md):",

@@ -1,10 +1,10 @@
 """`region domain-key` and `region authority`: rotate the domain key and the CAs. For operators only."""
 
 import argparse
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from keycluster.cli.common.connection import region_command, with_client
-from keycluster.cli.common.nouns import noun
+from keycluster.cli.common.nouns import add_group, noun
 from keycluster.cli.common.output import Output, when
 from keycluster.cli.region.rotation_progress import (
     ALL,
@@ -13,10 +13,8 @@ from keycluster.cli.region.rotation_progress import (
     until_rotated,
     warn_of_dropped_cross_certificate,
 )
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import DescribeRotationResponse as Rotation
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.wire.admin import DescribeRotationResponse as Rotation
 
 ROTATE: Final = (
     "Generates a new domain key, and returns once all keys and secrets are re-encrypted under it. Clients are not "
@@ -29,17 +27,13 @@ RENEW: Final = (
 
 
 def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    domain_key = (
-        noun(commands, "region")
-        .add_parser("domain-key", help="manage the domain key, which encrypts all other keys")
-        .add_subparsers(title="commands", metavar="COMMAND", required=True)
+    domain_key = add_group(
+        noun(commands, "region"), "domain-key", "manage the domain key, which encrypts all other keys"
     )
     region_command(domain_key, "rotate", "rotate the domain key now", _rotate, description=ROTATE)
     region_command(domain_key, "status", "list the domain key generations in use", _domain_keys)
-    authority = (
-        noun(commands, "region")
-        .add_parser("authority", help="manage the region's two certificate authorities (CAs)")
-        .add_subparsers(title="commands", metavar="COMMAND", required=True)
+    authority = add_group(
+        noun(commands, "region"), "authority", "manage the region's two certificate authorities (CAs)"
     )
     renew = region_command(authority, "renew", "renew both CAs now", _renew, description=RENEW)
     renew.add_argument("--new-keys", action="store_true", help="also replace the CAs' keys and all node certificates")

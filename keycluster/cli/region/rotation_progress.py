@@ -3,15 +3,14 @@
 import argparse
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy import anyio
 
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.progress import percent_progress
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import DescribeRotationResponse as Rotation
-
+lazy from keycluster import KeyClient
+lazy from keycluster.cluster.wire.admin import DescribeRotationResponse as Rotation
 
 ALL: Final = 100
 ASK_AGAIN_S: Final = 0.25
@@ -36,8 +35,6 @@ async def until_rotated(client: KeyClient, options: argparse.Namespace, output: 
 
 
 async def _follow(client: KeyClient, patience_s: float, show: Callable[[int], None]) -> Rotation:
-    import anyio
-
     before, deadline = None, 0.0
     while True:
         rotation = await client.describe_rotation()

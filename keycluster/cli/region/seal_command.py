@@ -6,18 +6,34 @@ import select
 import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.nouns import noun
-from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.common.output import CommandFailed, Output, failing_on, printable
 from keycluster.cli.common.secret_places import check_new_seals
-
-if TYPE_CHECKING:
-    from keycluster.cluster.environment import Environment
-    from keycluster.node.seals.slots import Slot
-    from keycluster.node.seals.source import HasSeal
-    from keycluster.node.settings.seals import SealConfig
+lazy from keycluster.cli.common.node_setup import become_owner
+lazy from keycluster.cluster.environment import Environment, FolderInUse
+lazy from keycluster.node.common.daemon.users import as_editor, become_editor
+lazy from keycluster.node.common.seals import control
+lazy from keycluster.node.common.seals.change import change_running, change_seal, seals_in
+lazy from keycluster.node.common.seals.monitor import SealState
+lazy from keycluster.node.common.seals.sealing import RESEALED_NAME, SEALED_NAME, SealError, read_sealed
+lazy from keycluster.node.common.seals.slots import Slot, Unsealer, pair_slots, slots_of
+lazy from keycluster.node.common.seals.source import HasSeal, ask_passphrase, owner_of
+lazy from keycluster.node.common.settings.seals import (
+    CREDENTIALS_VARIABLE,
+    SealConfig,
+    SealKind,
+    SealSettingError,
+    key_region,
+    reads_credential,
+)
+lazy from keycluster.node.common.settings.toml_file import ConfigError, load_toml
+lazy from keycluster.node.common.system.environment import real_environment
+lazy from keycluster.node.hsm.config import HsmConfig, hsm_config_of, refuse_own_token
+lazy from keycluster.node.kms.config import config_of
+lazy from keycluster.node.kms.upkeep.data_directory import holds_node, lock_data
 
 NEXT_LINE_S: Final = 1.0
 """The time to wait for a surplus line if standard input stays open."""
@@ -93,12 +109,6 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 def _load(path: Path) -> tuple[HasSeal, Environment]:
     """Loads the configuration of an existing node or HSM node. Raises CommandFailed or OSError."""
-    from keycluster.node.config import config_of
-    from keycluster.node.hsm.config import hsm_config_of
-    from keycluster.node.settings.toml_file import ConfigError, load_toml
-    from keycluster.node.storage.data_directory import holds_node
-    from keycluster.node.system.environment import real_environment
-
     try:
         table = load_toml(path)
         parse = hsm_config_of if "link" in table or "token" in table else config_of
@@ -112,17 +122,10 @@ def _load(path: Path) -> tuple[HasSeal, Environment]:
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.node.daemon.users import become_editor
-    from keycluster.node.seals.sealing import SealError, read_sealed
-    from keycluster.node.seals.slots import pair_slots, slots_of
-    from keycluster.node.seals.source import owner_of
-
     become_editor(options.config)
     config, environment = _load(options.config)
-    try:
+    with failing_on(SealError):
         slots = slots_of(read_sealed(config.data, environment.disk))
-    except SealError as error:
-        raise CommandFailed(str(error)) from None
     paired = pair_slots(config.seal, slots, owner_of(config, environment.disk))
     rows = [
         (seal.name, seal.kind.value, _state(seal, paired.get(seal.name)), _source(seal)) for seal in config.seal.each
@@ -139,8 +142,6 @@ def _state(seal: SealConfig, slot: Slot | None) -> str:
 
 
 def _source(seal: SealConfig) -> str:
-    from keycluster.node.settings.seals import SealKind, key_region
-
     if seal.kind is SealKind.KMS:
         return f"{seal.key} in {'region' if seal.endpoints else 'AWS region'} {key_region(seal)}"
     if seal.kind is SealKind.PKCS11:
@@ -152,13 +153,6 @@ def _source(seal: SealConfig) -> str:
 
 def _test(options: argparse.Namespace, output: Output) -> int:
     hardened()
-    from keycluster.cli.common.node_setup import become_owner
-    from keycluster.node.daemon.users import become_editor
-    from keycluster.node.seals.sealing import RESEALED_NAME, SEALED_NAME, SealError
-    from keycluster.node.seals.slots import Unsealer
-    from keycluster.node.seals.source import ask_passphrase, owner_of
-    from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealKind, reads_credential
-
     become_editor(options.config)
     config, environment = _load(options.config)
     become_owner(config.data)
@@ -190,10 +184,6 @@ def _test(options: argparse.Namespace, output: Output) -> int:
 
 def _failures_in_node(config: HasSeal) -> dict[str, str | None]:
     """Has a running node test its seals inside its sandbox. Returns the reason for each that fails there."""
-    from keycluster.node.seals import control
-    from keycluster.node.seals.monitor import SealState
-    from keycluster.node.seals.sealing import SealError
-
     try:
         with control.connect(config.data, config.seal, config.seal) as node:  # It may have to finish a round first.
             seals = control.call(node, control.Retest())
@@ -220,15 +210,6 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     if not (replaces or options.add or options.remove or options.sync):
         raise CommandFailed("give --add, --remove, --sync, --key-file or --passphrase", status=2)
     hardened()
-    from keycluster.cli.common.node_setup import become_owner
-    from keycluster.cluster.environment import FolderInUse
-    from keycluster.node.daemon.users import as_editor, become_editor
-    from keycluster.node.seals.change import change_running, change_seal
-    from keycluster.node.seals.sealing import SealError, read_sealed
-    from keycluster.node.seals.slots import pair_slots, slots_of
-    from keycluster.node.seals.source import owner_of
-    from keycluster.node.storage.data_directory import lock_data
-
     with as_editor(options.config):
         config, environment = _load(options.config)
     wanted = _replacement(options, config.seal) if replaces else _edited(options, config, environment)
@@ -250,7 +231,7 @@ def _change(options: argparse.Namespace, output: Output) -> None:
         # A seal that is both removed and added is enrolled again, even with the same settings.
         "renewed": None if replaces else [seal.name for seal in wanted.each if seal.name in options.remove],
     }
-    try:
+    with failing_on(SealError):
         with ExitStack() as locked:
             try:
                 locked.callback(lock_data(config.data, environment.disk))
@@ -262,8 +243,6 @@ def _change(options: argparse.Namespace, output: Output) -> None:
             else:
                 is_changed = change_seal(config, wanted, **arguments)
         slots = slots_of(read_sealed(config.data, environment.disk))
-    except SealError as error:
-        raise CommandFailed(str(error)) from None
 
     # A slot that no wanted seal matches still opens the node's secrets, so the operator must learn of it.
     paired = pair_slots(wanted, slots, owner_of(config, environment.disk))
@@ -275,16 +254,10 @@ def _to_enrol(
     options: argparse.Namespace, config: HasSeal, wanted: SealConfig, environment: Environment
 ) -> list[SealConfig]:
     """Returns the wanted seals that the node doesn't keep. A kept one must not block a change, or `--sync` a start."""
-    from keycluster.node.seals.sealing import SealError, read_sealed
-    from keycluster.node.seals.slots import pair_slots, slots_of
-    from keycluster.node.seals.source import owner_of
-
     if options.key_file is not None:
         return [] if wanted == config.seal and options.key_file.exists() else [wanted]
-    try:
+    with failing_on(SealError):
         slots = slots_of(read_sealed(config.data, environment.disk))
-    except SealError as error:
-        raise CommandFailed(str(error)) from None
     enrolled = pair_slots(config.seal, slots, owner_of(config, environment.disk))
     kept = [seal for seal in config.seal.each if seal.name in enrolled and enrolled[seal.name].is_current(seal)]
     return [seal for seal in wanted.each if seal not in kept or seal.name in options.remove]
@@ -299,8 +272,6 @@ def _report_change(
     is_changed: bool,
     retained: list[str],
 ) -> None:
-    from keycluster.node.settings.seals import SealKind
-
     names = [seal.name for seal in wanted.each]
     key_file = str(wanted.path) if wanted.is_simple and wanted.kind is SealKind.KEY_FILE else None
     by = key_file or ("the new passphrase" if options.passphrase else " or ".join(names))
@@ -325,8 +296,6 @@ def _report_change(
 
 def _replacement(options: argparse.Namespace, present: SealConfig) -> SealConfig:
     """Returns the seal that --key-file or --passphrase describes."""
-    from keycluster.node.settings.seals import SealConfig, SealKind
-
     if present.spares:
         raise CommandFailed("this node has several seals: change them with --add and --remove")
     if options.key_file is not None:
@@ -340,13 +309,6 @@ def _replacement(options: argparse.Namespace, present: SealConfig) -> SealConfig
 
 def _edited(options: argparse.Namespace, config: HasSeal, environment: Environment) -> SealConfig:
     """Returns the configured seals after --remove and --add. Raises CommandFailed or OSError."""
-    from keycluster.node.daemon.users import as_editor
-    from keycluster.node.hsm.config import HsmConfig, refuse_own_token
-    from keycluster.node.seals.change import seals_in
-    from keycluster.node.seals.sealing import RESEALED_NAME
-    from keycluster.node.settings.seals import SealConfig, SealKind, SealSettingError
-    from keycluster.node.settings.toml_file import ConfigError, load_toml
-
     if not environment.disk.size(config.data / RESEALED_NAME):  # An interrupted call may have removed them already.
         _check_names(options.remove, config)
     added: tuple[SealConfig, ...] = ()
@@ -383,18 +345,12 @@ class _Passphrases:
         self._is_old_unread = any(seal.kind == "passphrase" for seal in present.each)
 
     def old(self) -> bytes:
-        from keycluster.node.seals.sealing import SealError
-        from keycluster.node.seals.source import ask_passphrase
-
         if self._is_lost:
             raise SealError("a lost passphrase can't be kept, and can't open a stopped node")
         self._is_old_unread = False
         return ask_passphrase()
 
     def new(self) -> bytes:
-        from keycluster.node.seals.sealing import SealError
-        from keycluster.node.seals.source import ask_passphrase
-
         try:
             new = following = ask_passphrase("New passphrase: ", confirm=True)
         except SealError as error:

@@ -19,6 +19,7 @@ from keycluster.cli.common.link_status import link_line
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.seal_status import untested_lines
 from keycluster.cli.common.store_status import verified_line
+from keycluster.cli.region.busiest import busiest_lines
 from keycluster.cli.region.node_reports import STATUS_S_MAX, NodeReport, RegionReports
 from keycluster.cluster.wire.admin import NodeStatusResponse, RegionLink
 from keycluster.health.catalogue import problems
@@ -136,6 +137,7 @@ class RegionView(RegionReports):
             "backups": backup_summary(newest),
             "links": [{name: getattr(link, name) for name in link.__struct_fields__} for link in self.links],
             "custody": newest.custody if newest is not None else None,
+            "busiest": newest.busiest if newest is not None else None,
             "restart_warning": restart_warning(self.health),
             "findings": [{"check": check.name, **finding.as_json()} for check, finding in problems(self.health)],
             "nodes": nodes,
@@ -219,6 +221,8 @@ def _detail_lines(view: RegionView, nodes: Sequence[Mapping[str, Any]]) -> Itera
         counts = ", ".join(f"{kind.event} ({'over ' if kind.has_more else ''}{kind.count})" for kind in kinds)
         last = _minute(max(kind.changes[0].time for kind in kinds))
         yield printable(f"custody changes in 30 days, the last at {last}: {counts}; see `keycluster region custody`")
+    if newest.busiest is not None:
+        yield from map(printable, busiest_lines(newest.busiest))
 
 
 def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[str]:
@@ -277,7 +281,7 @@ def _minute(moment: float) -> str:
 async def _ask_all(views: Sequence[RegionView], seconds_max: float) -> None:
     async def ask(view: RegionView) -> None:
         await view.collect(seconds_max)
-        if len(view.members) > 1 and view.region.credentials.secret_access_key:
+        if len(view.members) > 1:
             with anyio.move_on_after(seconds_max):
                 await view.test_address()
 

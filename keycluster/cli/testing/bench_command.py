@@ -9,6 +9,21 @@ from keycluster.cli.common.connection import add_connection_options
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.testing.bench_load import LOADED_SECONDS, add_load_options, load_region
+lazy from keycluster.simulations.benchmarks import vault
+lazy from keycluster.simulations.benchmarks.bench import BenchOptions, run_bench
+lazy from keycluster.simulations.benchmarks.command_peers import (
+    AGE_INSTALL,
+    SDK,
+    SDK_INSTALL,
+    compare_commands,
+    find_age,
+    has_sdk,
+)
+lazy from keycluster.simulations.benchmarks.emulators import measure_emulators
+lazy from keycluster.simulations.benchmarks.peers import compare_with_vault
+lazy from keycluster.simulations.benchmarks.python_peers import compare_from_python
+lazy from keycluster.simulations.benchmarks.servers import ServerFailed
+lazy from keycluster.simulations.benchmarks.vault import find_vault
 
 MEASURED_SECONDS: Final = 2.0
 ROUND_SECONDS_MAX: Final = 240.0  # A pre-signed request is valid for five minutes.
@@ -40,7 +55,8 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     parser.add_argument(
         "--peers",
         action="store_true",
-        help="instead compare rates and latency with Vault's transit engine, age and the emulators, if installed",
+        help="instead compare rates and latency with Vault's transit engine, age, the AWS Encryption SDK and the "
+        "emulators, if installed",
     )
     add_load_options(parser)
     add_connection_options(parser)
@@ -67,9 +83,6 @@ def _tell(text: str) -> None:
 
 
 def _compare(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.simulations.benchmarks.emulators import measure_emulators
-    from keycluster.simulations.benchmarks.servers import ServerFailed
-
     seconds = MEASURED_SECONDS if options.seconds is None else options.seconds
     if options.rounds < 1 or not 0 < seconds <= ROUND_SECONDS_MAX:
         raise CommandFailed(f"--rounds must be at least 1, and --seconds at most {ROUND_SECONDS_MAX:.0f}", status=2)
@@ -92,9 +105,6 @@ def _compare(options: argparse.Namespace, output: Output) -> None:
 
 def _compare_with_vault(seconds: float, rounds: int, output: Output) -> dict[str, list[dict[str, Any]]]:
     """Prints tables unless the output is JSON, and returns their rows. There are none if Vault isn't installed."""
-    from keycluster.simulations.benchmarks import vault
-    from keycluster.simulations.benchmarks.peers import compare_with_vault
-
     program = vault.find_vault()
     if program is None:
         _tell(f"{vault.NAME} isn't installed: {vault.INSTALL}")
@@ -128,8 +138,6 @@ def _compare_with_vault(seconds: float, rounds: int, output: Output) -> dict[str
 
 
 def _compare_from_python(program: str, seconds: float, rounds: int, output: Output) -> dict[str, list[dict[str, Any]]]:
-    from keycluster.simulations.benchmarks.python_peers import compare_from_python
-
     rows, outages = compare_from_python(program, seconds=seconds, rounds=rounds, tell=_tell)
     if not output.json:
         cells = [
@@ -145,13 +153,12 @@ def _compare_from_python(program: str, seconds: float, rounds: int, output: Outp
 
 
 def _compare_commands(rounds: int, output: Output) -> dict[str, list[dict[str, Any]]]:
-    from keycluster.simulations.benchmarks.command_peers import AGE_INSTALL, compare_commands, find_age
-    from keycluster.simulations.benchmarks.vault import find_vault
-
-    vault, age = find_vault(), find_age()
+    vault, age, sdk = find_vault(), find_age(), has_sdk()
     if age is None:
         _tell(f"age isn't installed: {AGE_INSTALL}")
-    rows = compare_commands(vault=vault, age=age, rounds=rounds, tell=_tell) if vault or age else []
+    if not sdk:
+        _tell(f"the {SDK} isn't installed: {SDK_INSTALL}")
+    rows = compare_commands(vault=vault, age=age, sdk=sdk, rounds=rounds, tell=_tell) if vault or age or sdk else []
     if rows and not output.json:
         cells = [
             [
@@ -170,8 +177,6 @@ def _compare_commands(rounds: int, output: Output) -> dict[str, list[dict[str, A
 
 
 def _measure(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.simulations.benchmarks.bench import BenchOptions, run_bench
-
     result = run_bench(BenchOptions(options.seconds or MEASURED_SECONDS, options.rounds, options.keys), _tell)
     rows = [
         [

@@ -8,16 +8,23 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy import trio
 
 from keycluster.cli.common.connection import client_for, endpoints_file, read_region, reporting_call_errors
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import written
 from keycluster.cli.common.output import CommandFailed, Output
-
-if TYPE_CHECKING:
-    from keycluster.simulations.benchmarks.ramp import Ramp
-    from keycluster.simulations.benchmarks.steady_rate import SteadyOptions, SteadyResult
+lazy from keycluster.simulations.benchmarks.ramp import Ramp
+lazy from keycluster.simulations.benchmarks.report import report_page, step_cells
+lazy from keycluster.simulations.benchmarks.steady_rate import (
+    SHARES,
+    SteadyOptions,
+    SteadyResult,
+    load_in_steps,
+    load_steadily,
+)
 
 OPERATIONS: Final = ("encrypt", "decrypt", "generate-data-key", "describe-key")
 RATE_MAX: Final = 100_000.0
@@ -73,12 +80,6 @@ def _parse_mix(text: str) -> dict[str, int]:
 
 def load_region(options: argparse.Namespace, output: Output) -> int:
     """Returns exit status 1 if a call of a steady load failed, or if no step of a ramp met its limit."""
-    import trio
-
-    from keycluster.simulations.benchmarks.ramp import Ramp
-    from keycluster.simulations.benchmarks.report import report_page
-    from keycluster.simulations.benchmarks.steady_rate import load_in_steps, load_steadily
-
     load = _checked(options)
     ramp = None if options.ramp is None else Ramp(options.ramp, RATE_MAX, _tell_step)
     region = read_region(endpoints_file(options), options.region)
@@ -105,8 +106,6 @@ def load_region(options: argparse.Namespace, output: Output) -> int:
 
 
 def _checked(options: argparse.Namespace) -> SteadyOptions:
-    from keycluster.simulations.benchmarks.steady_rate import SteadyOptions
-
     rate = FIRST_RATE if options.rate is None else options.rate
     seconds = LOADED_SECONDS if options.seconds is None else options.seconds
     if not 0 < rate <= RATE_MAX or not 0 < seconds <= SECONDS_MAX or rate * seconds < 1:
@@ -148,9 +147,6 @@ def _print_steady(step: SteadyResult, load: SteadyOptions, output: Output) -> in
 
 
 def _print_ramp(steps: Sequence[SteadyResult], load: SteadyOptions, ramp: Ramp, output: Output) -> int:
-    from keycluster.simulations.benchmarks.report import step_cells
-    from keycluster.simulations.benchmarks.steady_rate import SHARES
-
     best = ramp.best(steps)
     output.table(
         ["RATE", "ANSWERED", "FAILED", *(f"{name}, ms" for name in SHARES), "GENERATOR'S CPU"],

@@ -13,7 +13,7 @@ from typing import Any, TextIO
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.common.output import CommandFailed, Output, failing_on, printable
 from keycluster.cluster.types import SECOND
 from keycluster.simulations.campaign.campaign import CampaignOptions, run_campaign
 from keycluster.simulations.campaign.compiled import CannotCompile, compiled_code, compiled_if_it_pays
@@ -246,11 +246,9 @@ def replay(path: Path, *, limit_s: float | None, output: Output) -> int:
     changes = file.origin.changes_to(origin())
     if changes:
         print(f"keycluster: not as in {path}: {'; '.join(changes)}", file=sys.stderr, flush=True)
-    try:
+    with failing_on(WorkerWontStart):
         stem = path.with_name(f"{path.name.removesuffix('.json')}.replay")
         drawing = draw_run(module, file.spec, stem, limit_s=limit_s or REPLAY_LIMIT_S)
-    except WorkerWontStart as error:
-        raise CommandFailed(str(error)) from None
     report = drawing.report
     is_same_trace = file.trace_sha256 == report.trace_sha256
     if output.json:

@@ -13,16 +13,21 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+lazy from rich.progress import Progress as Bar
 
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable
-
-if TYPE_CHECKING:
-    from rich.progress import Progress as Bar
-
-    from keycluster.simulations.faults import FaultKind
-    from keycluster.simulations.torture.run import Torture
+lazy from keycluster.cli.common.file_kinds import FileKind
+lazy from keycluster.cli.common.files import write_file
+lazy from keycluster.cluster.types import SECOND
+lazy from keycluster.simulations.faults import FaultKind
+lazy from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
+lazy from keycluster.simulations.timeline import draw
+lazy from keycluster.simulations.torture.directory import RegionUnfit
+lazy from keycluster.simulations.torture.run import SUPPORTED, Torture, run_in
 
 SEED_BITS = 48
 SEED_MAX = 2**63 - 1
@@ -85,11 +90,6 @@ def _between(least: float, most: float, what: str) -> Callable[[str], float]:
 
 def _torture(options: argparse.Namespace, output: Output) -> int:
     """Runs the region and its faults. Returns the exit status."""
-    from keycluster.cluster.types import SECOND
-    from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
-    from keycluster.simulations.torture.directory import RegionUnfit
-    from keycluster.simulations.torture.run import SUPPORTED, Torture, run_in
-
     spec = RunSpec(
         simulator=Simulator.TORTURE,
         seed=secrets.randbits(SEED_BITS) if options.seed is None else options.seed,
@@ -133,9 +133,6 @@ def _kinds(text: str | None, supported: tuple[FaultKind, ...]) -> tuple[FaultKin
 
 def _bar(seconds: float) -> Bar:
     """A progress bar if stderr is a terminal. Otherwise `_Progress` prints each new phase."""
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
-
     columns = (BarColumn(), TextColumn("{task.description}"), TimeElapsedColumn())
     bar = Progress(*columns, console=Console(stderr=True), disable=not sys.stderr.isatty(), transient=True)
     bar.add_task("starting the region", total=seconds)
@@ -159,10 +156,6 @@ class _Progress:
 
 def _leave(folder: Path, torture: Torture) -> None:
     """Writes the run's files and removes those of an earlier run."""
-    from keycluster.cli.common.file_kinds import FileKind
-    from keycluster.cli.common.files import write_file
-    from keycluster.simulations.timeline import draw
-
     for name in ("torture.txt", "torture.html", "torture.json"):
         (folder / name).unlink(missing_ok=True)
     report = torture.report

@@ -22,7 +22,7 @@ from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
-from keycluster.console.formatting import cli, pretty_json, url
+from keycluster.console.formatting import cli, editable_policy, pretty_json, url
 from keycluster.console.key_header import KeyHeader, load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.reports import access_reports
@@ -30,6 +30,7 @@ from keycluster.reports.access_paths import AccessPath
 from keycluster.reports.impacts import keys as impacts
 from keycluster.reports.recent_calls import recent_calls
 from keycluster.reports.role_chains import OUTSIDE
+from keycluster.reports.text_search import exact_first
 
 SECTION = Section("Access", "/keys")
 
@@ -77,6 +78,8 @@ _TYPES: Final = {
     "anyone": "Any account that isn't listed",
     "provider": "Identity provider",
     "token": "Holder of an identity token",
+    "anchor": "Trust anchor",
+    "certificate": "Holder of a certificate",
     "service principal": "Service",
 }
 
@@ -168,7 +171,7 @@ async def who_can_use(page: Page) -> Response:
     search, everybody = page.query.text("principal"), "all" in page.query
     report = await access_reports.key_access(page.client, key_id, principal_filter=search or None, include_denied=True)
     columns = [action for action in report.actions if _is_shown(action.removeprefix("kms:"), view)]
-    rows = _rows(report)
+    rows = exact_first(_rows(report), search, lambda row: row.entry.principal)
     listed = [row for row in rows if everybody or row.best]
     start = page.query.integer("start", 0)
     return page.render(
@@ -214,8 +217,7 @@ async def show_policy(page: Page) -> Response:
     elif current.failure is not None and not current.failure.is_denied:
         return page.render("error.html", failure=current.failure)
     else:
-        stored = current.value or ""
-        text = stored if "\n" in stored else pretty_json(stored)
+        text = editable_policy(current.value or "")
     values = await _editor(page, current.value, text) | {"problem": problem}
     return page.render("access/policy.html", failure=current.failure, change=None, **values)
 

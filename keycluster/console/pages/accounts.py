@@ -1,9 +1,8 @@
-"""Operators' pages for the region's accounts and its guardrail.
+"""Operators' pages for the region's accounts, their rates and rate limits, and its guardrail.
 
 Under a quorum, a change that affects custody fails until officers have approved it, and is then confirmed again.
 """
 
-import re
 from datetime import UTC, datetime
 from functools import partial
 from typing import Final
@@ -11,18 +10,20 @@ from typing import Final
 from starlette.responses import Response
 
 from keycluster.client import errors
-from keycluster.cluster.wire.admin import AccountEntry, CreateAccountResponse
-from keycluster.cluster.wire.admin.account_lifecycle import ACCOUNT_NAME
+from keycluster.cluster.wire.account_names import is_account_name
+from keycluster.cluster.wire.admin import BUSIEST_SECONDS, RATE_LIMIT_MAX, AccountEntry, CreateAccountResponse
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page, Section
-from keycluster.console.policy_risks import check_new_administrator
+from keycluster.console.policy_risks import administrator_risks
+from keycluster.console.region_health import region_health
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import PERMANENT, Impact
 from keycluster.reports.impacts import accounts as impacts
+from keycluster.reports.text_search import matcher
 
 SECTION = Section("Accounts", "/accounts", icon="accounts", order=70, is_for_operators=True)
 
@@ -35,6 +36,7 @@ SCOPES: Final = {
     "create": ("accounts",),
     "name": ("daily",),
     "suspend": ("daily", "accounts"),
+    "limit": ("daily",),
     "resume": (),
     "close": (),
 }
@@ -43,7 +45,7 @@ STATES: Final = ("Active", "Suspended", "Closing", "Erasing", "Closed")
 
 
 def _may(page: Page, step: str) -> bool:
-    return not page.caller.scope or page.caller.scope in SCOPES[step]
+    return not page.caller.scope or page.caller.page_scope in SCOPES[step]
 
 
 @SECTION.get("/accounts", scopes=SCOPES["list"])
@@ -64,12 +66,17 @@ async def _search(page: Page) -> tuple[list[AccountEntry], str | None]:
     """Returns a page of matching accounts, and the next page's marker."""
     text, state = page.query.text("q").lower(), page.query.choice("state", STATES)
     found, marker = list[AccountEntry](), page.query.text("marker") or None
+    is_match, exact = matcher(text), list[AccountEntry]()
+    if is_account_name(name := "-".join(text.split())):  # The list is ordered by id, so it may be on any page.
+        exact = [each for each in (await page.client.list_accounts(name=name)).accounts if state in ("", each.state)]
+    found += () if marker else exact
     for _ in range(SEARCHED_MAX // LISTED_PER_CALL):
         listed = await page.client.list_accounts(
             limit=LISTED_PER_CALL if text or state else SHOWN_MAX + 1, marker=marker
         )
         for each in listed.accounts:
-            if text in f"{each.name or ''} {each.account} {each.creator or ''}".lower() and state in ("", each.state):
+            words = f"{each.name or ''} {each.account} {each.creator or ''}"
+            if is_match(words) and state in ("", each.state) and all(each.account != one.account for one in exact):
                 if len(found) == SHOWN_MAX:
                     return found, found[-1].account
                 found.append(each)
@@ -82,6 +89,23 @@ async def _search(page: Page) -> tuple[list[AccountEntry], str | None]:
 async def show_guardrail(page: Page) -> Response:
     guardrail = await page.client.get_guardrail()
     return page.render("accounts/guardrail.html", guardrail=guardrail, may=partial(_may, page))
+
+
+@SECTION.get("/accounts/busiest", scopes=SCOPES["describe"])
+async def show_busiest(page: Page) -> Response:
+    status = (await region_health(page.session.client)).newest
+    busiest = None if status is None else status.busiest
+    return page.render("accounts/busiest.html", busiest=busiest, seconds=BUSIEST_SECONDS, may=partial(_may, page))
+
+
+@SECTION.get("/accounts/rate-limit", scopes=SCOPES["describe"])
+async def show_default_rate(page: Page) -> Response:
+    rate = await _default_rate(page)
+    return page.render("accounts/rate_limit.html", rate=rate, rate_max=RATE_LIMIT_MAX, may=partial(_may, page))
+
+
+async def _default_rate(page: Page) -> int | None:
+    return (await page.client.list_accounts(limit=1)).default_calls_per_second
 
 
 async def _account(page: Page) -> AccountEntry:
@@ -97,12 +121,14 @@ async def show_account(page: Page) -> Response:
     account, erasure = await _account(page), None
     if account.closes_at is not None and _may(page, "describe"):
         erasure = (await page.client.describe_account(account=account.account)).erasure
-    return page.render("accounts/account.html", account=account, erasure=erasure, may=partial(_may, page))
+    return page.render(
+        "accounts/account.html", account=account, erasure=erasure, rate_max=RATE_LIMIT_MAX, may=partial(_may, page)
+    )
 
 
 def _new_name(page: Page) -> str:
     name = page.form.required("name")
-    if not re.fullmatch(ACCOUNT_NAME, name) or name.isdigit():
+    if not is_account_name(name):
         raise BadInput(
             "A name has up to 63 lower-case letters, digits, dots, hyphens and underscores, and isn't a number."
         )
@@ -116,7 +142,7 @@ def _done(account: str, text: str) -> Done:
 def _creation(found: CreateAccountResponse) -> str:
     if not (found.creator and found.created):
         return "No access key was created."
-    return f"Access key {found.creator} created it at {datetime.fromtimestamp(found.created, UTC):%F %T} UTC."
+    return f"{found.creator} created it at {datetime.fromtimestamp(found.created, UTC):%F %T} UTC."
 
 
 async def _creation_form(page: Page) -> Response:
@@ -126,8 +152,7 @@ async def _creation_form(page: Page) -> Response:
 @change(SECTION, "/accounts/new", form=_creation_form, scopes=SCOPES["create"])
 async def create(page: Page) -> Change:
     name, trust_policy = _new_name(page), page.form.text("trust_policy")
-    if trust_policy:
-        check_new_administrator(trust_policy)
+    risks = administrator_risks(trust_policy) if trust_policy else ()
 
     async def apply() -> Done:
         created = await page.client.create_account(name=name, trust_policy=trust_policy or None)
@@ -145,7 +170,8 @@ async def create(page: Page) -> Change:
     impact = Impact(
         target=f"account {name}",
         effect=f"It gets a random id, and {administrator}. Like every account, it can use the region's public keys.",
-        undo="Close it. Its name can't be used again.",
+        undo=f"{PERMANENT} You can close the account, but its name can't be used again.",
+        risks=risks,
     )
     options = {"trust_policy": "trust-policy.json"} if trust_policy else {"save": f"{name}.json"}
     return Change(
@@ -196,8 +222,8 @@ async def resume(page: Page) -> Change:
     impact = Impact(
         target=f"account {impacts.label(account)}",
         effect=f"All of its earlier access is restored.{cancels}",
-        undo="Suspend it again.",
-        undo_command=command("account suspend", reference),
+        undo="" if account.closes_at else "Suspend it again.",
+        undo_command="" if account.closes_at else command("account suspend", reference),
         state=account.state,
     )
     return Change(
@@ -221,4 +247,56 @@ async def close(page: Page) -> Change:
         _done(account.account, "The account is suspended, and will be erased after the waiting period."),
         is_destructive=True,
         facts=[("Waiting period", f"{days} days")],
+    )
+
+
+def _new_rate(page: Page) -> int:
+    """An empty field means no limit. A typed 0 is rejected: the API would remove the limit, not stop the calls."""
+    return page.form.integer("calls_per_second", 0, least=1, most=RATE_LIMIT_MAX, label="The rate limit")
+
+
+def _rate_command(rate: int | None, *account: str) -> str:
+    return command("account quota", *account, all_accounts=not account, calls_per_second=rate or "none")
+
+
+def _rate_impact(target: str, effect: str, previous: int | None, *account: str) -> Impact:
+    undo = f"Set it to {previous:,} again." if previous else "Remove the limit."
+    return Impact(
+        target=target, effect=effect, undo=undo, undo_command=_rate_command(previous, *account), state=previous
+    )
+
+
+@change(SECTION, "/accounts/id/{account}/rate-limit", scopes=SCOPES["limit"])
+async def limit_rate(page: Page) -> Change:
+    account, rate = await _account(page), _new_rate(page)
+    effect = (
+        f"Cryptographic calls with its keys beyond {rate:,} a second are throttled, whoever makes them."
+        if rate
+        else "It has no limit of its own, so the limit for all accounts applies, if there is one."
+    )
+    previous = None if account.has_default_rate_limit else account.calls_per_second
+    return Change(
+        "Set the rate limit" if rate else "Remove the rate limit",
+        _rate_impact(f"account {impacts.label(account)}", effect, previous, account.account),
+        _rate_command(rate, account.account),
+        partial(page.client.set_account_quota, account=account.account, calls_per_second=rate),
+        _done(account.account, "The rate limit is saved." if rate else "The account's own rate limit is removed."),
+    )
+
+
+@change(SECTION, "/accounts/rate-limit/set", scopes=SCOPES["limit"])
+async def limit_all_rates(page: Page) -> Change:
+    rate = _new_rate(page)
+    effect = (
+        f"Cryptographic calls with one account's keys beyond {rate:,} a second are throttled, whoever makes them."
+        if rate
+        else "Their calls aren't limited."
+    )
+    target = "each account without a limit of its own, including future accounts"
+    return Change(
+        "Set the rate limit" if rate else "Remove the rate limit",
+        _rate_impact(target, effect, await _default_rate(page)),
+        _rate_command(rate),
+        partial(page.client.set_default_rate_limit, calls_per_second=rate),
+        Done("/accounts/rate-limit", "The rate limit is saved." if rate else "The rate limit is removed."),
     )

@@ -1,22 +1,29 @@
 """Explains a denied call from its audit record."""
 
+import re
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from starlette.responses import Response
 
 from keycluster.cluster.policies import Reason
 from keycluster.cluster.wire.access import Statement
-from keycluster.cluster.wire.arn import account_of
+from keycluster.cluster.wire.arn import account_of, resource_of
 from keycluster.cluster.wire.trail import TrailEvent
 from keycluster.console.formatting import timestamp, url
 from keycluster.console.page import Page, Section
+from keycluster.console.pages.accounts import SCOPES
 from keycluster.console.pages.identity_explain import statement_url
+from keycluster.console.pairs import pair_fields
+from keycluster.console.regions import path_in
 from keycluster.console.trail import find_event
 
 SECTION = Section("Denial", "/audit")
+
+_SUSPENSION: Final = re.compile(r"Account \d{12} is suspended or closed\..*|.* because the key's account is suspended")
+"""No policy decides these denials, so only the record's message has their cause."""
 
 
 @SECTION.get("/audit/explain/{event_id}")
@@ -47,26 +54,43 @@ async def explain_record(page: Page) -> Response:
         target=target,
         reason=denial.get("reason", "") if reason is None else reason.value,
         statement=statement,
-        policy_url=statement_url(principal, target, statement),
-        changes_url=_changes_url(event, target, statement),
+        policy_url=_policy_url(page, principal, target, statement),
+        changes=_later_changes(event, target, statement),
+        is_suspension=_SUSPENSION.fullmatch(record.get("errorMessage") or "") is not None,
         simulation_url=_simulation_url(event, record, denial),
         other_accounts=sorted(accounts),
         is_copy=record["userIdentity"].get("type") == "AWSAccount",
     )
 
 
-def _changes_url(event: TrailEvent, target: str, statement: Statement) -> str:
-    """Returns the search for later changes to the policy."""
+def _policy_url(page: Page, principal: str, target: str, statement: Statement) -> str:
+    if statement.policy_type != "guardrail":
+        return statement_url(principal, target, statement)
+    reader = page.session.caller  # An auditor leaves the audited account, because the guardrail is the region's.
+    may_read = reader.is_operator and reader.page_scope in ("", *SCOPES["describe"])
+    return path_in(page.region, "/accounts/guardrail") if may_read else ""
+
+
+def _later_changes(event: TrailEvent, target: str, statement: Statement) -> tuple[str, str] | None:
+    """Returns the subject of the search for later changes, and its link."""
     # Records have whole seconds, and a busy caller is denied in the same second as the change that caused it.
     since = {"from": timestamp(event.event_time + 1, "%Y-%m-%dT%H:%M:%S"), "result": "success"}
     if statement.policy_type == "key policy":
-        return url("/audit", key=target, operation="PutKeyPolicy", **since)
+        return "the policy", url("/audit", key=target, operation="PutKeyPolicy", **since)
     if statement.policy_type == "trust policy":
-        return url("/audit", resource=target, operation="iam:UpdateAssumeRolePolicy", **since)
+        return "the policy", url("/audit", resource=target, operation="iam:UpdateAssumeRolePolicy", **since)
     if not statement.number or statement.policy_type in ("session policy", "guardrail"):
-        return ""
-    name = statement.policy_name.partition(" of group ")[0]
-    return url("/audit", resource=name if name.startswith("arn:") else f"policy/{name}", **since)
+        return None
+    name, _, group = statement.policy_name.partition(" of group ")
+    if name.startswith("arn:"):
+        return "the policy", url("/audit", resource=name, writes="on", **since)
+    # An inline policy's name is unique only within its holder, and a search takes one resource.
+    kind, *names = resource_of(event.principal or "").split("/")
+    if group or kind in ("user", "assumed-role"):
+        kind, name = ("group", group) if group else ("user", names[-1]) if kind == "user" else ("role", names[0])
+        link = url("/audit", resource=f"{kind}/{name}", operation=f"iam:*{kind.title()}Policy", writes="on", **since)
+        return f"this {kind}'s policies", link
+    return None
 
 
 def _simulation_url(event: TrailEvent, record: dict[str, Any], denial: dict[str, Any]) -> str:
@@ -80,14 +104,16 @@ def _simulation_url(event: TrailEvent, record: dict[str, Any], denial: dict[str,
     arns = (one.resource_name for one in event.resources if one.resource_name.startswith("arn:"))
     sides = {"kms:ReEncryptFrom": "sourceEncryptionContext", "kms:ReEncryptTo": "destinationEncryptionContext"}
     context = (record.get("requestParameters") or {}).get(sides.get(action, "encryptionContext")) or {}
-    conditions = [f"aws:SecureTransport={'true' if 'tlsDetails' in record else 'false'}"]
+    conditions = {"aws:SecureTransport": "true" if "tlsDetails" in record else "false"}
     with suppress(ValueError):
-        conditions.append(f"aws:SourceIp={ip_address(event.source_address or '')}")
+        conditions["aws:SourceIp"] = str(ip_address(event.source_address or ""))
+    is_session = ":assumed-role/" in (event.principal or "")
     return url(
         "/identities/explain",
-        principal=event.access_key_id if ":assumed-role/" in (event.principal or "") else event.principal,
+        principal=event.access_key_id if is_session else event.principal,
+        session=event.principal if is_session else None,
         action=action,
         resource=denial.get("resource") or next(arns, ""),
-        context=[f"{name}={value}" for name, value in context.items()],
-        condition=conditions,
+        **pair_fields("context", context),
+        **pair_fields("condition", conditions),
     )

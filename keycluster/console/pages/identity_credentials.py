@@ -14,7 +14,7 @@ from keycluster.console.failures import attempt
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput
 from keycluster.console.identities import Holder
-from keycluster.console.listing import listing
+from keycluster.console.listing import listing, search_of
 from keycluster.console.page import Page, Section
 from keycluster.console.permissions import permissions
 from keycluster.reports import last_use
@@ -24,7 +24,6 @@ from keycluster.reports.impacts import identities as impacts
 
 SECTION = Section("Credentials", "/identities")
 
-ACCESS_KEYS_MAX: Final = 2  # A user's limit.
 SESSION_ORDERS: Final[dict[str, Callable[[RoleSession], object]]] = {
     "newest": lambda session: -session.created,
     "oldest": lambda session: session.created,
@@ -36,8 +35,6 @@ SESSION_ORDERS: Final[dict[str, Callable[[RoleSession], object]]] = {
 async def create_access_key(page: Page) -> Change:
     user = Holder(page, "user", page.path["name"])
     listed = await last_use.if_allowed(user.call("list_access_keys"))
-    if listed and len(listed.access_key_metadata) >= ACCESS_KEYS_MAX:
-        raise BadInput(f"A user can have at most {ACCESS_KEYS_MAX} access keys. Delete one first.")
     done = Done(user.url, "The access key is created.")
 
     async def apply() -> Done:
@@ -85,7 +82,8 @@ async def list_sessions(page: Page) -> Response:
     listed = await attempt(
         listing(page, responses, entries=lambda response: response.sessions, text=_session_text, orders=SESSION_ORDERS)
     )
-    return page.render("identities/sessions.html", listed=listed, may=await permissions(page, "iam:RevokeRoleSessions"))
+    may = await permissions(page, "iam:RevokeRoleSessions")
+    return page.render("identities/sessions.html", listed=listed, may=may, search=search_of(page.query))
 
 
 def _session_text(session: RoleSession) -> str:
@@ -104,8 +102,8 @@ async def revoke(page: Page) -> Change:
         shown = command("iam session revoke", role=role)
         done = Done(url("/identities/roles", role), "The sessions are revoked.")
     else:
-        shown, done = command("iam session revoke", session), Done("/identities/sessions", "The session is revoked.")
+        shown = command("iam session revoke", session)
+        done = Done(url("/identities/sessions", **search_of(page.form)), "The session is revoked.")
     apply = partial(page.client.revoke_role_sessions, access_key_id=session, role_name=role)
-    check = partial(impacts.check_session, page.client, session) if session else None
     button = "Revoke sessions" if role else "Revoke session"
-    return Change(button, impact, shown, apply, done, is_destructive=True, check=check)
+    return Change(button, impact, shown, apply, done, is_destructive=True)

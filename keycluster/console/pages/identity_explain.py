@@ -1,9 +1,8 @@
 """Explains why a new request would be allowed or denied, with SimulateAccess."""
 
-from functools import partial
-
 from starlette.responses import Response
 
+from keycluster.client import errors
 from keycluster.cluster.wire.access import ConditionKeyValues, SimulateAccessResponse, Statement
 from keycluster.cluster.wire.arn import resource_of
 from keycluster.console.failures import Outcome, attempt
@@ -11,7 +10,7 @@ from keycluster.console.formatting import url
 from keycluster.console.forms import Fields
 from keycluster.console.names import key_name, principal_name
 from keycluster.console.page import Page, Section
-from keycluster.console.pairs import pair_lines, pair_words, parse_pairs
+from keycluster.console.pairs import pair_words, read_pairs
 from keycluster.reports.command_lines import command
 
 SECTION = Section("Explain", "/identities")
@@ -20,14 +19,19 @@ SECTION = Section("Explain", "/identities")
 @SECTION.get("/identities/explain")
 async def explain(page: Page) -> Response:
     is_complete = page.query.text("principal") and page.query.text("action")
-    outcome = await attempt(_simulate(page)) if is_complete else Outcome()
+    outcome = await attempt(_simulate(page, page.query.text("principal"))) if is_complete else Outcome()
+    # A denial's link names the session by its access key id, which only a live session has, and by its ARN.
+    is_unknown = outcome.failure is not None and outcome.failure.code == errors.NoSuchEntityException.__name__
+    if has_ended := is_unknown and bool(page.query.text("session")):
+        page.query = Fields([("principal", page.query.text("session"))]).over(page.query)
+        outcome = await attempt(_simulate(page, page.query.text("session")))
     decision, shown = outcome.value or (None, "")
     return page.render(
         "identities/explain.html",
         failure=outcome.failure,
         decision=decision,
         command=shown,
-        lines=partial(_lines, page.query),
+        has_ended=has_ended,
         action=_action(page.query),
         holder_url=holder_url(decision.principal) if decision else "",
         key_url=_key_url(decision.resource) if decision else "",
@@ -35,19 +39,19 @@ async def explain(page: Page) -> Response:
     )
 
 
-async def _simulate(page: Page) -> tuple[SimulateAccessResponse, str]:
+async def _simulate(page: Page, name: str) -> tuple[SimulateAccessResponse, str]:
     query = page.query
-    principal, action, target = principal_name(query.text("principal")), _action(query), query.text("resource")
+    principal, action, target = principal_name(page, name), _action(query), query.text("resource")
     target = "" if target == "*" and "typed" in query else target
     target = key_name(target) if target and action.startswith("kms:") else target
-    context = parse_pairs(_lines(query, "context"), "Encryption context")
-    conditions = parse_pairs(_lines(query, "condition"), "Conditions")
+    context = read_pairs(query, "context", "Encryption context")
+    conditions = read_pairs(query, "condition", "Conditions")
     decision = await page.client.simulate_access(
         principal=principal,
         action_name=action,
         resource=target or None,
         encryption_context=context or None,
-        conditions=[ConditionKeyValues(name=name, values=(value,)) for name, value in conditions.items()] or None,
+        conditions=[ConditionKeyValues(name=key, values=(value,)) for key, value in conditions.items()] or None,
     )
     arguments = filter(None, (principal, action, target))
     return decision, command("iam simulate", *arguments, context=pair_words(context), condition=pair_words(conditions))
@@ -55,14 +59,6 @@ async def _simulate(page: Page) -> tuple[SimulateAccessResponse, str]:
 
 def _action(query: Fields) -> str:
     return query.text("action") if ":" in query.text("action") else f"kms:{query.text('action')}"
-
-
-def _lines(query: Fields, name: str) -> list[str]:
-    """The form sends one parameter with a line for each pair. A link repeats it, with a recorded call's exact pairs."""
-    lines = [line for value in query.all(name) for line in value.split("\r\n")]
-    if "typed" in query:
-        return lines
-    return [pair_lines(dict([line.split("=", 1)]))[0] if "=" in line else line for line in lines]
 
 
 def holder_url(principal: str) -> str:

@@ -15,6 +15,7 @@ from keycluster.console.formatting import url
 from keycluster.console.key_header import all_material, key_facts, load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pages.keys import MANAGERS, ORIGINS, USAGES
+from keycluster.console.pairs import pair_risks
 from keycluster.console.trail import search_for
 from keycluster.reports import last_use
 from keycluster.reports.command_lines import command
@@ -74,9 +75,7 @@ async def enable(page: Page) -> Change:
         state=await _state(page),
     )
     apply, done = partial(page.client.enable_key, key_id=key), _done(page, "The key is enabled.")
-    return Change(
-        "Enable key", impact, command("key enable", key), apply, done, facts=await key_facts(page, "EnableKey")
-    )
+    return Change("Enable key", impact, command("key enable", key), apply, done, facts=await key_facts(page))
 
 
 @change(SECTION, "/keys/{key_id}/disable")
@@ -89,7 +88,7 @@ async def disable(page: Page) -> Change:
         partial(page.client.disable_key, key_id=key),
         _done(page, "The key is disabled."),
         is_destructive=True,
-        facts=await key_facts(page, "DisableKey"),
+        facts=await key_facts(page),
     )
 
 
@@ -107,7 +106,7 @@ async def schedule_deletion(page: Page) -> Change:
         partial(page.client.schedule_key_deletion, key_id=key, pending_window_in_days=days),
         _done(page, "The deletion is scheduled."),
         is_destructive=True,
-        facts=[*await key_facts(page, "ScheduleKeyDeletion"), ("Waiting period", f"{days} days")],
+        facts=[*await key_facts(page), ("Waiting period", f"{days} days")],
     )
 
 
@@ -129,13 +128,13 @@ async def cancel_deletion(page: Page) -> Change:
         apply,
         done,
         is_routine=True,
-        facts=await key_facts(page, "CancelKeyDeletion"),
+        facts=await key_facts(page),
     )
 
 
 @change(SECTION, "/keys/{key_id}/description", form=overview)
 async def describe(page: Page) -> Change:
-    key, text = page.path["key_id"], page.form.text("description")
+    key, text = page.path["key_id"], page.form.raw("description")
     described = await last_use.if_allowed(page.client.describe_key(key_id=key))
     current = described and described.key_metadata.description
     return Change(
@@ -145,19 +144,22 @@ async def describe(page: Page) -> Change:
         partial(page.client.update_key_description, key_id=key, description=text),
         _done(page, "The description is saved."),
         is_routine=True,
-        facts=[("Current description", current or "None"), ("New description", text or "None")],
     )
 
 
 @change(SECTION, "/keys/{key_id}/tag", form=overview)
 async def tag(page: Page) -> Change:
-    key, name, value = page.path["key_id"], page.form.required("tag_key"), page.form.text("tag_value")
+    key, value = page.path["key_id"], page.form.raw("tag_value")
+    name = page.form.raw("tag_key") or page.form.required("tag_key")
     listed = await last_use.if_allowed(page.client.list_resource_tags(key_id=key))
     old = [each.tag_value for each in listed.tags if each.tag_key == name and each.tag_value != value] if listed else []
     impact = Impact(
         target=f"key {key}",
         effect=f"The key gets the tag {name}={value}.",
-        risks=tuple(f"This replaces the tag {name}={each}, which policies may test." for each in old),
+        risks=(
+            *(f"This replaces the tag {name}={each}, which policies may test." for each in old),
+            *pair_risks({name: value}),
+        ),
         state=old,
     )
     apply = partial(page.client.tag_resource, key_id=key, tags=[Tag(tag_key=name, tag_value=value)])
@@ -175,5 +177,5 @@ async def untag(page: Page) -> Change:
         partial(page.client.untag_resource, key_id=key, tag_keys=[name]),
         _done(page, "The tag is removed."),
         is_destructive=True,
-        facts=await key_facts(page, "UntagResource"),
+        facts=await key_facts(page),
     )

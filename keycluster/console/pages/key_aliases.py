@@ -75,7 +75,7 @@ async def move_alias(page: Page) -> Change:
         raise BadInput("An alias can name only a key of its own region and account.")
     if (target := arn.name if arn else named) == page.path["key_id"]:
         raise BadInput(f"{alias} already names this key.")
-    facts = await key_facts(page, "UpdateAlias", key=target)
+    facts = await key_facts(page, key=target)
     return Change(
         "Move alias",
         await impacts.change_alias(page.client, alias, to=target),

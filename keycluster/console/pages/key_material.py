@@ -1,15 +1,18 @@
-"""A key's material: its rotation, its import, and its public key."""
+"""A key's material: its rotation, import, disabling and deletion, and its public key."""
 
 import time
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
+import msgspec
 from starlette.responses import Response
 
+from keycluster.client import errors
 from keycluster.client.key_material import BadMaterial, import_material, material_of, public_key_pem
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
-from keycluster.cluster.wire.operations import KeyMetadata
+from keycluster.cluster.wire.key_materials import KeyMaterial, ListKeyMaterialsResponse
+from keycluster.cluster.wire.material_ids import MATERIAL_ID_FORM, is_material_id
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
@@ -21,6 +24,7 @@ from keycluster.reports import last_use
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import PERMANENT, Impact
 from keycluster.reports.impacts import keys as impacts
+from keycluster.reports.impacts import materials as material_impacts
 from keycluster.reports.kept_settings import OptionNeeded, material_expiry, rotation_days
 
 SECTION = Section("Key material", "/keys")
@@ -34,15 +38,20 @@ WRAPPING_KEY_S_MAX: Final = 40.0
 async def material(page: Page) -> Response:
     header, client = await load_key_header(page), page.client
     key, status, history = header.metadata, None, None
-    is_symmetric = key is None or (key.key_spec == SYMMETRIC_DEFAULT and not key.custom_key_store_id)
-    if is_symmetric:
-        marker = page.query.text("marker") or None
-        history = await attempt(
-            client.list_key_rotations(key_id=header.key_id, include_key_material="ALL_KEY_MATERIAL", marker=marker)
-        )
+    if key is None or key.key_spec == SYMMETRIC_DEFAULT:
+        history = await attempt(_materials(page))
         if key is None or key.origin == "AWS_KMS":
             status = await attempt(client.get_key_rotation_status(key_id=header.key_id))
     return page.render("keys/material.html", header=header, tab="Key material", status=status, history=history)
+
+
+async def _materials(page: Page) -> ListKeyMaterialsResponse:
+    """A node before release 0.8.0 has only AWS's fields. The response's `key_arn` is then empty."""
+    try:
+        return await page.client.list_key_materials(key_id=page.path["key_id"])
+    except errors.UnknownOperationException:
+        entries = (msgspec.convert(msgspec.to_builtins(one), KeyMaterial) for one in await all_material(page))
+        return ListKeyMaterialsResponse(key_arn="", materials=tuple(entries))
 
 
 def _done(page: Page, text: str) -> Done:
@@ -52,10 +61,8 @@ def _done(page: Page, text: str) -> Done:
 @change(SECTION, "/keys/{key_id}/rotate")
 async def rotate(page: Page) -> Change:
     key = page.path["key_id"]
-    facts = await key_facts(page, "RotateKeyOnDemand")
+    facts = await key_facts(page)
     described = await last_use.if_allowed(page.client.describe_key(key_id=key))
-    if described:
-        await _check_rotatable(page, described.key_metadata)
     impact = Impact(
         target=f"key {key}",
         effect="New data is encrypted with new key material. Existing ciphertexts still decrypt.",
@@ -65,16 +72,6 @@ async def rotate(page: Page) -> Change:
     apply = partial(page.client.rotate_key_on_demand, key_id=key)
     done = _done(page, "The rotation is requested.")
     return Change("Rotate key", impact, command("key rotate", key), apply, done, facts=facts)
-
-
-async def _check_rotatable(page: Page, key: KeyMetadata) -> None:
-    if key.key_spec != SYMMETRIC_DEFAULT or key.custom_key_store_id:
-        raise BadInput("Only symmetric encryption keys outside custom key stores rotate.")
-    if key.multi_region_configuration and key.multi_region_configuration.multi_region_key_type == "REPLICA":
-        raise BadInput("A replica rotates with its primary key. Rotate that one.")
-    materials = await last_use.if_allowed(all_material(page)) if key.origin == "EXTERNAL" else None
-    if materials is not None and not any(each.key_material_state == "PENDING_ROTATION" for each in materials):
-        raise BadInput("This key has no new material to rotate to. Import it first, and into each of its replicas.")
 
 
 @change(SECTION, "/keys/{key_id}/enable-rotation", form=material)
@@ -93,7 +90,6 @@ async def enable_rotation(page: Page) -> Change:
         partial(page.client.enable_key_rotation, key_id=key, rotation_period_in_days=days),
         _done(page, f"The key rotates every {days} days."),
         is_routine=True,
-        facts=[("Current period", f"{current} days" if current else "None")],
     )
 
 
@@ -106,7 +102,51 @@ async def disable_rotation(page: Page) -> Change:
         command("key disable-rotation", key),
         partial(page.client.disable_key_rotation, key_id=key),
         _done(page, "Automatic rotation is off."),
-        facts=await key_facts(page, "DisableKeyRotation"),
+        facts=await key_facts(page),
+    )
+
+
+def _material_id(page: Page) -> str:
+    if not is_material_id(material_id := page.form.required("material_id")):
+        raise BadInput(f"A key material's id has {MATERIAL_ID_FORM}.")
+    return material_id
+
+
+@change(SECTION, "/keys/{key_id}/disable-material")
+async def disable_material(page: Page) -> Change:
+    """The button accepts a recent use by name. If one begins after the review, the new warning needs another."""
+    key, material_id = page.path["key_id"], _material_id(page)
+    impact = await material_impacts.disable(page.client, key, material_id)
+    accepts = bool(impact.details[material_impacts.NEEDS_ACCEPTANCE])
+    return Change(
+        "Disable material despite recent use" if accepts else "Disable material",
+        impact,
+        command("key disable-material", key, material_id, accept_risk=accepts and "recent-use"),
+        partial(
+            page.client.disable_key_material, key_id=key, key_material_id=material_id, accept_recent_use=accepts or None
+        ),
+        _done(page, "The material is disabled in this region."),
+        is_destructive=True,
+        facts=await key_facts(page),
+    )
+
+
+@change(SECTION, "/keys/{key_id}/enable-material")
+async def enable_material(page: Page) -> Change:
+    key, material_id = page.path["key_id"], _material_id(page)
+    impact = Impact(
+        target=f"material {material_id} of key {key}",
+        effect="Its ciphertexts decrypt again in this region. If it was stolen, so do any that the thief has forged.",
+        undo="Disable the material.",
+        undo_command=command("key disable-material", key, material_id),
+    )
+    return Change(
+        "Enable material",
+        impact,
+        command("key enable-material", key, material_id),
+        partial(page.client.enable_key_material, key_id=key, key_material_id=material_id),
+        _done(page, "The material is enabled in this region."),
+        facts=await key_facts(page),
     )
 
 
@@ -145,18 +185,30 @@ async def import_key(page: Page) -> Change:
         target=f"key {key_id}",
         effect="The key is permanently bound to this material. Keep a copy: if the material expires or is deleted, "
         "the key works again only once the same material is imported.",
-        undo="Delete the material. The key still accepts no other in its place."
-        + (" `key rotations` shows the material's ID." if key.current_key_material_id else ""),
-        undo_command=command("key delete-material", key_id, material="ID" if key.current_key_material_id else None),
         risks=(f"The key stops working in {days} days, unless the material is imported again.",) if days else (),
         state=(key.key_state, key.current_key_material_id),
     )
     options = {"encoding": encoding, "expires": f"{days}d" if days else "never", "new": is_new}
     shown = command("key import", key_id, "material.txt", **options)
     expiry = timestamp(time.time() + days * last_use.DAY_S, "%Y-%m-%d") if days else "Never"
-    facts = await key_facts(page, "ImportKeyMaterial")
+    facts = await key_facts(page)
     facts += [("Material", f"{len(secret):,} bytes, for {key.key_spec}"), ("Expires", expiry)]
     return Change("Import material", impact, shown, apply, done, facts=facts)
+
+
+@change(SECTION, "/keys/{key_id}/delete-material")
+async def delete_material(page: Page) -> Change:
+    """Only a symmetric key's materials have ids."""
+    key, material_id = page.path["key_id"], _material_id(page) if page.form.text("material_id") else None
+    return Change(
+        "Delete material",
+        await impacts.delete_material(page.client, key, material_id),
+        command("key delete-material", key, material=material_id),
+        partial(page.client.delete_imported_key_material, key_id=key, key_material_id=material_id),
+        _done(page, "The material is deleted in this region."),
+        is_destructive=True,
+        facts=await key_facts(page),
+    )
 
 
 @SECTION.get("/keys/{key_id}/public-key")

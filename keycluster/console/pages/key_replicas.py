@@ -4,30 +4,24 @@ from functools import partial
 
 from starlette.responses import Response
 
-from keycluster.cluster.wire.operations import ReplicateKeyRequest, Tag
-from keycluster.console.changes import Change, change, check_fields
+from keycluster.cluster.wire.operations import Tag
+from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
-from keycluster.console.formatting import pretty_json, url
+from keycluster.console.formatting import editable_policy, pretty_json, url
 from keycluster.console.forms import BadInput
 from keycluster.console.key_header import key_facts, load_key_header
 from keycluster.console.page import Page, Section
-from keycluster.console.pairs import pair_lines, pair_words, parse_pairs
+from keycluster.console.pairs import pair_risks, pair_words, read_pairs, typed_pairs
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import Impact
-from keycluster.reports.last_use import if_allowed
 from keycluster.reports.primary_settings import PrimarySettings, read_primary, why_not_copyable
 
 SECTION = Section("Replicas", "/keys")
 
 
 def _defaults(primary: PrimarySettings) -> dict[str, str]:
-    """Returns the form's fields for an equal replica. A policy of several lines keeps its author's layout."""
-    policy = primary.policy or ""
-    return {
-        "policy": policy if "\n" in policy else pretty_json(policy),
-        "tags": "\n".join(pair_lines(primary.tags or {})),
-        "description": primary.description or "",
-    }
+    """Returns the form's fields for an equal replica."""
+    return {"policy": editable_policy(primary.policy or ""), "description": primary.description or ""}
 
 
 async def replica_form(page: Page) -> Response:
@@ -40,6 +34,7 @@ async def replica_form(page: Page) -> Response:
         header=header,
         primary=primary,
         fields={name: page.form.raw(name, text) if page.failure else text for name, text in _defaults(primary).items()},
+        tags=typed_pairs(page.form, "tag") if "tag_key" in page.form else list((primary.tags or {}).items()),
         regions=[name for name in linked if name not in taken],
     )
 
@@ -47,17 +42,15 @@ async def replica_form(page: Page) -> Response:
 @change(SECTION, "/keys/{key_id}/replicate", form=replica_form)
 async def replicate(page: Page) -> Change:
     key, region = page.path["key_id"], page.form.required("replica_region", "The region")
-    await _check_replicable(page, key, region)
+    await _check_linked(page, region)
     primary = await read_primary(page.client, key)
-    fields = {name: page.form.raw(name, text).strip() for name, text in _defaults(primary).items()}
-    policy, description = fields["policy"], fields["description"]
-    tags = parse_pairs(fields["tags"].split("\n"), "Tags")
+    fields = {name: page.form.raw(name, text) for name, text in _defaults(primary).items()}
+    policy, description = fields["policy"].strip(), fields["description"]
+    tags = read_pairs(page.form, "tag", "Tags") if "tag_key" in page.form else primary.tags or {}
     if primary.policy and policy == _defaults(primary)["policy"].strip():  # Indented, it may be too long.
         policy = primary.policy
         if reason := why_not_copyable(policy, home=page.region, region=region):
             raise BadInput(f"Edit the replica's policy: {reason}.")
-    if fields["tags"] == _defaults(primary)["tags"].strip():  # Lines can't express a tag key that contains "=".
-        tags = primary.tags or {}
     impact = Impact(
         target=f"key {key}",
         effect=f"The replica in {region} gets the key material, and can decrypt all that the primary has encrypted. "
@@ -88,7 +81,7 @@ async def replicate(page: Page) -> Change:
         apply,
         Done(url("/keys", key), f"The replica in {region} is being created."),
         facts=[
-            *await key_facts(page, "ReplicateKey"),
+            *await key_facts(page),
             ("Replica's region", region),
             ("Tags", ", ".join(pair_words(tags)) or "None"),
         ],
@@ -96,16 +89,10 @@ async def replicate(page: Page) -> Change:
     )
 
 
-async def _check_replicable(page: Page, key: str, region: str) -> None:
-    check_fields(ReplicateKeyRequest(key_id=key, replica_region=region))
-    if described := await if_allowed(page.client.describe_key(key_id=key)):
-        related = described.key_metadata.multi_region_configuration
-        if related is None or related.multi_region_key_type != "PRIMARY":
-            raise BadInput("Only a multi-Region primary key can be replicated.")
-        if region in (page.region, *(each.region for each in related.replica_keys or ())):
-            raise BadInput(f"The key is already in {region}.")
-    linked = (await page.client.list_nodes()).replica_regions
-    if linked is not None and region not in linked:
+async def _check_linked(page: Page, region: str) -> None:
+    """The region would refuse too, but without naming the regions that are linked."""
+    linked = (await page.client.list_nodes()).replica_regions or ()
+    if region not in linked:
         others = f"It can replicate to {', '.join(linked)}." if linked else "An operator can link the regions."
         raise BadInput(f"This account has no active link to {region}. {others}")
 
@@ -126,4 +113,5 @@ def _risks(page: Page, primary: PrimarySettings, policy: str, tags: dict[str, st
     if tags != primary.tags:
         difference = "may differ" if primary.tags is None else "differ"
         risks.append(f"The tags {difference} from the primary's, which affects policies with conditions on them.")
+        risks += pair_risks(tags)
     return tuple(risks)

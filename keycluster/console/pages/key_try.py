@@ -8,18 +8,23 @@ from typing import Final
 from starlette.responses import Response
 
 from keycluster.client import errors
-from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
+from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
 from keycluster.console.failures import Outcome, attempt
 from keycluster.console.forms import BadInput
 from keycluster.console.key_header import load_key_header
 from keycluster.console.page import Page, Section
-from keycluster.console.pairs import pair_words, parse_pairs
+from keycluster.console.pairs import pair_words, read_pairs
 from keycluster.console.permissions import permissions
 from keycluster.reports.command_lines import command
 
 SECTION = Section("Try", "/keys")
 
-_ACTIONS: Final = ("kms:Encrypt", "kms:Decrypt", "kms:Sign", "kms:Verify", "kms:GenerateMac", "kms:VerifyMac")
+_USAGES: Final = {
+    "ENCRYPT_DECRYPT": ("Encryption", "kms:Encrypt", "kms:Decrypt"),
+    "SIGN_VERIFY": ("Signatures", "kms:Sign", "kms:Verify"),
+    "GENERATE_VERIFY_MAC": ("MACs", "kms:GenerateMac", "kms:VerifyMac"),
+}
+"""The label and the actions of each key usage that can be tried."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -45,13 +50,21 @@ async def run(page: Page) -> Response:
 
 async def _render(page: Page, outcome: Outcome[Result]) -> Response:
     header, result = await load_key_header(page), outcome.value
-    fields = {name: page.form.raw(name) for name in ("message", "context", "ciphertext", "signature", "algorithm")}
+    fields = {name: page.form.raw(name) for name in ("message", "ciphertext", "signature", "algorithm")}
     if result is not None and result.next_field:
         fields[result.next_field] = result.output
-    may = await permissions(page, *_ACTIONS, on=header.key_id)
-    return page.render(
-        "keys/try.html", may=may, failure=outcome.failure, header=header, tab="Try", result=result, fields=fields
-    )
+    may = await permissions(page, *(action for _, *actions in _USAGES.values() for action in actions), on=header.key_id)
+    choices: dict[str, str] = {}
+    if key := header.metadata:
+        usage = key.key_usage or ""
+        algorithms = list(key.encryption_algorithms or key.signing_algorithms or key.mac_algorithms or ())
+    else:  # Without DescribeKey, the user's permissions are the only hint at the key's type.
+        choices = {name: label for name, (label, *actions) in _USAGES.items() if any(map(may, actions))}
+        usage = page.query.choice("usage", _USAGES, next(iter(choices), "ENCRYPT_DECRYPT"))
+        known = {name for spec in KEY_SPECS.values() for name in spec.algorithms.get(usage, ())}
+        algorithms = sorted(known, key=lambda name: (name == SYMMETRIC_DEFAULT, name))  # The last is preselected.
+    values = {"result": result, "fields": fields, "usage": usage, "usages": choices, "algorithms": algorithms}
+    return page.render("keys/try.html", may=may, failure=outcome.failure, header=header, tab="Try", **values)
 
 
 async def _encrypt(page: Page, key: str, algorithm: str) -> Result:
@@ -131,7 +144,7 @@ def _message(page: Page) -> bytes:
 
 
 def _context(page: Page) -> dict[str, str]:
-    return parse_pairs(page.form.raw("context").split("\n"), "Encryption context")
+    return read_pairs(page.form, "context", "Encryption context")
 
 
 def _bytes(page: Page, name: str, label: str = "") -> bytes:

@@ -13,12 +13,12 @@ from keycluster.cluster.wire.arn import Arn
 from keycluster.cluster.wire.operations import Tag
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
-from keycluster.console.failures import attempt
+from keycluster.console.failures import Outcome, attempt, failure_of
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput, Fields
-from keycluster.console.names import key_id_or_arn, new_alias_name
+from keycluster.console.names import alias_name, key_id_or_arn, new_alias_name
 from keycluster.console.page import Page, Section
-from keycluster.console.pairs import pair_words, parse_pairs, split_pair
+from keycluster.console.pairs import pair_risks, pair_words, read_pairs
 from keycluster.console.permissions import permissions
 from keycluster.reports import last_use
 from keycluster.reports.command_lines import command
@@ -82,7 +82,10 @@ async def list_keys(page: Page) -> Response:
     use, order = page.query.choice("use", USES), page.query.choice("sort", ORDERS)
     days = {f"{kind}_days": int(use.split()[1]) if use.startswith(kind) else None for kind in ("unused", "used")}
     is_sorted = bool(use or order)
-    found = await attempt(_search_all(page, filters, days, order) if is_sorted else _search(page, filters))
+    if filters["tag_value"] and not filters["tag_key"]:
+        found = Outcome[Results](failure=failure_of(BadInput("A tag's value can be searched only with its key.")))
+    else:
+        found = await attempt(_search_all(page, filters, days, order) if is_sorted else _search(page, filters))
     return page.render(
         "keys/list.html",
         failure=found.failure,
@@ -100,7 +103,7 @@ async def list_keys(page: Page) -> Response:
         command=command(
             "key list",
             search=filters["text"],
-            tag="".join(split_pair(page.query.text("tag"))),
+            tag="=".join(filter(None, (filters["tag_key"], filters["tag_value"]))),
             state=filters["key_state"],
             manager=filters["key_manager"],
             origin=filters["origin"],
@@ -116,13 +119,10 @@ def _filters(query: Fields) -> dict[str, Any]:
     text = query.text("q")
     if arn := Arn.parse(text):
         text = arn.resource.removeprefix("key/")
-    tag_key, equals, tag_value = split_pair(query.text("tag"))
-    if equals and not tag_key:
-        raise BadInput("Tag must be KEY or KEY=VALUE.")
     return {
         "text": text or None,
-        "tag_key": tag_key or None,
-        "tag_value": tag_value if equals else None,
+        "tag_key": query.raw("tag_key") or None,
+        "tag_value": query.raw("tag_value") or None,
         "key_state": query.choice("state", KEY_STATES) or None,
         "key_manager": query.choice("manager", MANAGERS) or None,
         "origin": query.choice("origin", ORIGINS) or None,
@@ -131,6 +131,31 @@ def _filters(query: Fields) -> dict[str, Any]:
 
 
 async def _search(page: Page, filters: dict[str, Any]) -> Results:
+    """The region searches in the order of key ids, so the key with exactly this alias may be on any of its pages."""
+    results, is_first = await _search_page(page, filters), not page.query.text("marker")
+    if filters["text"] and (results.marker or not is_first) and (exact := await _key_named(page, filters)):
+        others = [key for key in results.keys if key.key_id != exact.key_id]
+        results.keys = [exact, *others] if is_first else others
+    results.keys = _exact_first(results.keys, filters["text"])
+    return results
+
+
+async def _key_named(page: Page, filters: dict[str, Any]) -> FoundKey | None:
+    """Returns the key whose alias is the searched text, if it matches the other filters."""
+    described = (await attempt(page.client.describe_key(key_id=alias_name(filters["text"])))).value
+    if described is None:
+        return None
+    by_id: dict[str, Any] = filters | {"text": described.key_metadata.key_id}
+    pages = page.client.paginate(page.client.search_keys, **by_id, include_last_use=True)
+    return next(iter([key async for found in pages for key in found.keys if key.key_id == by_id["text"]]), None)
+
+
+def _exact_first(keys: list[FoundKey], text: str | None) -> list[FoundKey]:
+    alias = alias_name((text or "").lower())
+    return sorted(keys, key=lambda key: alias not in map(str.lower, key.aliases or ()))
+
+
+async def _search_page(page: Page, filters: dict[str, Any]) -> Results:
     results, deadline = Results(page.query.text("marker") or None), trio.current_time() + SEARCH_S
     while True:
         begun = trio.current_time()
@@ -153,7 +178,7 @@ async def _search_all(page: Page, filters: dict[str, Any], days: dict[str, int |
     with trio.move_on_after(SORTED_SEARCH_S) as scope:
         async for found in page.client.paginate(page.client.search_keys, **filters, include_last_use=True, limit=1_000):
             matches = [key for key in found.keys if last_use.is_selected(key, **days)]
-            results.keys = sorted_keys(results.keys + matches, order)[:end]
+            results.keys = _exact_first(sorted_keys(results.keys + matches, order), filters["text"])[:end]
             results.searched += found.searched
             results.matches += len(matches)
             if any(days.values()) or order.endswith("-use"):
@@ -183,7 +208,7 @@ async def new_key(page: Page) -> Response:
 async def create_key(page: Page) -> Change:
     form = page.form
     spec, usage = form.choice("type", KEY_TYPES, DEFAULT_TYPE).split()
-    tags = parse_pairs(form.raw("tags").split("\n"), "Tags")
+    tags = read_pairs(form, "tag", "Tags")
     material = form.text("material", "AWS_KMS")
     store = None if material in ORIGINS else material
     alias = new_alias_name(form.text("alias")) if form.text("alias") else None
@@ -195,14 +220,14 @@ async def create_key(page: Page) -> Change:
         "key_store": store,
         "multi_region": "multi_region" in form,
         "alias": alias,
-        "description": form.text("description"),
+        "description": form.raw("description"),
         "tag": pair_words(tags),
     }
     done = Done("/keys", "The key is created.")
 
     async def apply() -> Done:
         created = await page.client.create_key(
-            description=form.text("description"),
+            description=form.raw("description"),
             key_spec=spec,
             key_usage=usage,
             origin="AWS_CLOUDHSM" if store else material,
@@ -219,7 +244,9 @@ async def create_key(page: Page) -> Change:
             return replace(result, warning=f"It lacks its alias: {failure.message}", command=shown)
         return result
 
-    impact = Impact(target="a new key", effect="The key is created with the default key policy.")
+    impact = Impact(
+        target="a new key", effect="The key is created with the default key policy.", risks=pair_risks(tags)
+    )
     return Change("Create key", impact, command("key create", **options), apply, done, is_routine=True)
 
 

@@ -1,24 +1,26 @@
 """The Access review page: the findings for the whole account, each principal's keys, and the CSV export."""
 
-from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, cast
 
 import trio
 from starlette.responses import Response
 
+from keycluster.console.counts import Selection
 from keycluster.console.csv_export import csv_response
 from keycluster.console.formatting import cli, url
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page, Section
 from keycluster.console.review_jobs import ReviewJobs
 from keycluster.reports.principal_names import selector
-from keycluster.review.findings import CSV_COLUMNS, KINDS, AccessReview, csv_rows, described
+from keycluster.reports.text_search import exact_first
+from keycluster.review.findings import CSV_COLUMNS, KINDS, AccessReview, counted_items, csv_rows, described
 
 SECTION = Section("Access review", "/review", icon="shield", order=35)
 
 ROWS_PER_PAGE: Final = 50
 KEYS_SHOWN_MAX: Final = 200
+DETAILS_SHOWN_MAX: Final = 50
 POLL_S: Final = 1.0
 
 
@@ -29,22 +31,22 @@ async def show(page: Page) -> Response:
         await trio.sleep(POLL_S)  # The browser requests the next fragment immediately.
     review, values = None if job is None else job.result, dict[str, object]()
     if review is not None:
-        subjects = defaultdict(set)
-        for finding in review.findings:
-            subjects[finding.kind].add(finding.subject)
-        view = page.query.choice("view", (*KINDS, "principals"), next(iter(subjects), "principals"))
-        search = page.query.text("q").lower()
+        found = {kind: Selection(counted_items(review.findings, kind), url("/review", view=kind)) for kind in KINDS}
+        first = next((kind for kind in KINDS if found[kind].rows), "principals")
+        view, search = page.query.choice("view", (*KINDS, "principals"), first), page.query.text("q").lower()
         is_selected = selector(search, own_account=review.account)
-        findings = [each for each in review.findings if each.kind == view]
         rows: Sequence[object] = (
-            [each for each in review.principals if is_selected(each.principal)]
+            exact_first(
+                (each for each in review.principals if is_selected(each.principal)), search, lambda each: each.principal
+            )
             if view == "principals"
-            else [each for each in findings if search in f"{each} {review.aliases.get(each.subject)}".lower()]
+            else [one for one in found[view].rows if search in f"{one} {review.aliases.get(one[0].subject)}".lower()]
         )
         start = page.query.integer("start", 0)
         values = {
             "view": view,
-            "counts": {kind: len(subjects[kind]) for kind in KINDS},
+            "details_max": DETAILS_SHOWN_MAX,
+            "counts": {kind: found[kind].count for kind in KINDS},
             "rows": rows[start : start + ROWS_PER_PAGE],
             "next_start": start + ROWS_PER_PAGE if start + ROWS_PER_PAGE < len(rows) else None,
         }

@@ -5,17 +5,20 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from decimal import Decimal
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from starlette.responses import Response
 
 from keycluster.client.errors import AccessDeniedException
-from keycluster.client.trail_search import usage_omissions
 from keycluster.cluster.wire.trail import GetUsageResponse, KeyUsage
+from keycluster.console.counts import Count
 from keycluster.console.csv_export import csv_response
 from keycluster.console.failures import attempt
-from keycluster.console.formatting import cli, timestamp, url
+from keycluster.console.formatting import cli, url
+from keycluster.console.forms import Fields
 from keycluster.console.page import Page, Section
+from keycluster.console.pages.audit import Search
 from keycluster.console.sessions import Notice
 from keycluster.console.trail import node_of, pace
 
@@ -25,13 +28,12 @@ KEYS_SHOWN: Final = 25
 KEYS_PER_CALL: Final = 500
 ALIASES_PER_CALL: Final = 100
 ALIAS_CALLS_MAX: Final = 20
-SECOND: Final = "%Y-%m-%dT%H:%M:%S"
 
 
 @SECTION.get("/usage")
 async def usage(page: Page) -> Response:
     month, marker = page.query.text("month") or None, page.query.text("marker") or None
-    outcome = await attempt(node_of(page).get_usage(month=month, limit=KEYS_SHOWN, marker=marker))
+    outcome = await attempt(node_of(page).get_usage(month=month, limit=KEYS_SHOWN, marker=marker, only_complete=True))
     report = outcome.value
     # While a newer count runs, the old figures may be far too low. A later page stays with the report of the first.
     is_counting = report is not None and (
@@ -43,19 +45,23 @@ async def usage(page: Page) -> Response:
         failure=outcome.failure,
         report=report,
         is_counting=is_counting,
-        billed=report and _billed(page, report),
+        counts_of=partial(_counts, page),
         aliases={} if report is None or is_counting else await _aliases(page),
-        omissions=usage_omissions(report) if report else (),
+        omissions=report.omissions if report else (),
         command=cli("audit", "usage", month=report and report.month),
     )
 
 
-def _billed(page: Page, report: GetUsageResponse) -> dict[str, str]:
-    """Returns the Audit page's filters for the calls that a report counts."""
+def _counts(page: Page, report: GetUsageResponse, key: KeyUsage) -> tuple[Count, Count]:
+    """Returns a key's calls and its refused calls, each with the search for exactly those."""
+    if not key.key_id:  # No filter selects the calls without a key.
+        return Count(key.calls, ""), Count(key.refused, "")
     year, month = map(int, report.month.split("-"))
-    last = f"{report.month}-{monthrange(year, month)[1]}T23:59:59"
-    period = {"from": f"{report.month}-01T00:00", "to": min(last, timestamp(report.status.computed_at or 0, SECOND))}
-    return {"billed": "on", "principal": page.caller.account, "operation": "kms:*", "console": "on", **period}
+    period = {"from": f"{report.month}-01T00:00", "to": f"{report.month}-{monthrange(year, month)[1]}T23:59:59"}
+    filters = {"key": key.key_id, "billed": "on", "principal": page.caller.account, "own": "on", "console": "on"}
+    search, until = Search.of(Fields((filters | period | {"operation": "kms:*"}).items())), report.counted_until
+    calls = search.split(until)[0] or search
+    return calls.count(key.calls, until), calls.changed(result="error").count(key.refused, until)
 
 
 async def _aliases(page: Page) -> dict[str, list[str]]:
@@ -74,14 +80,15 @@ async def _aliases(page: Page) -> dict[str, list[str]]:
 async def export(page: Page) -> Response:
     by = page.query.choice("by", ("key", "operation", "month"), "key")
     month, counted = page.query.text("month") or None, page.query.text("counted")
-    report = await node_of(page).get_usage(month=month, limit=KEYS_PER_CALL, is_cached=bool(counted) or None)
+    asked: dict[str, Any] = {"limit": KEYS_PER_CALL, "only_complete": True}
+    report = await node_of(page).get_usage(month=month, is_cached=bool(counted) or None, **asked)
     if report.status.computed_at is None or counted not in ("", str(report.status.computed_at)):
         page.session.notice = Notice("The usage is counted again. Download it once this page shows it.", tone="info")
         return page.redirect(url("/usage", month=month))
     name, cost = f"usage-{page.caller.account}", f"cost ({report.currency})" if report.currency else "cost"
     if report.status.own_files_only:
         name += f"-only-node-{report.status.node}"
-    if usage_omissions(report) or (by == "month" and any(one.is_incomplete for one in report.months)):
+    if report.omissions or (by == "month" and any(one.is_incomplete for one in report.months)):
         name += "-incomplete"
     if by == "month":
         months = (
@@ -97,7 +104,7 @@ async def export(page: Page) -> Response:
         return csv_response(f"{name}-{report.month}-operations.csv", header, operations)
     client, rows = node_of(page, report.status.node), list(_key_rows(report.keys))
     if report.next_marker is not None:
-        rest = client.paginate(client.get_usage, month=report.month, limit=KEYS_PER_CALL, marker=report.next_marker)
+        rest = client.paginate(client.get_usage, month=report.month, marker=report.next_marker, **asked)
         rows += [row async for part in rest for row in _key_rows(part.keys)]
     columns = ("key", "operation", "calls", "refused", "key-hours", cost)
     return csv_response(f"{name}-{report.month}-keys.csv", columns, rows)

@@ -1,7 +1,7 @@
 """Routes trio's name resolution through `RESOLVER`. Not for the client library, which doesn't own its event loop."""
 
 import socket
-from typing import Any
+from typing import Any, override
 
 import trio
 
@@ -14,7 +14,8 @@ def use_resolver() -> None:
 
 
 class _Adapter(trio.abc.HostnameResolver):
-    async def getaddrinfo(  # noqa: PLR0917  # Trio's signature.
+    @override
+    async def getaddrinfo(  # Trio's signature.
         self,
         host: bytes | None,
         port: bytes | str | int | None,
@@ -30,5 +31,6 @@ class _Adapter(trio.abc.HostnameResolver):
             if family in (socket.AF_UNSPEC, found[0])
         ]
 
+    @override
     async def getnameinfo(self, sockaddr: tuple[str, int] | tuple[str, int, int, int], flags: int) -> tuple[str, str]:
         return await trio.to_thread.run_sync(socket.getnameinfo, sockaddr, flags, abandon_on_cancel=True)

@@ -25,6 +25,12 @@ def trusting(*, file: Path | str | None = None, certificates: str | bytes | None
     return context
 
 
+def system_bundle() -> str | None:
+    """Returns the file with the operating system's CAs, for a library that takes neither a context nor a directory."""
+    files = ssl.get_default_verify_paths().cafile, "/etc/ssl/certs/ca-certificates.crt", "/etc/ssl/ca-bundle.pem"
+    return next((file for file in files if file and Path(file).is_file()), None)
+
+
 def load_authorities(context: ssl.SSLContext, file: Path | str) -> None:
     """Trusts the CAs in a PEM file. Raises `ssl.SSLError` if it has none, and other OSErrors."""
     pem = read_text(read_file(file), lenient=True).encode("ascii", "ignore").decode()

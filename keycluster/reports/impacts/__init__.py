@@ -5,8 +5,8 @@ caller may not read.
 """
 
 import hashlib
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 
 from keycluster.reports.last_use import RECENT_DAYS, LastUse
 
@@ -23,9 +23,15 @@ class Impact:
     """The thing that `last_use` is about. It isn't the target if that has no use of its own, like a grant."""
     undo: str = ""
     undo_command: str = ""
+    undo_endpoints: str = ""
+    """A placeholder for the endpoints file of `undo_command`, if the caller's own credentials may not run it."""
     previous: str = ""
     """The policy that the step removes."""
+    changes: tuple[str, ...] = ()
+    """The difference between that policy and the new one, in lines."""
     risks: tuple[str, ...] = ()
+    details: Mapping[str, object] = field(default_factory=dict)
+    """Further members of a dry run's JSON, which has the lists that `risks` shorten."""
     omissions: tuple[str, ...] = ()
     """The checks that couldn't be made, so that risks may be missing."""
     state: object = None

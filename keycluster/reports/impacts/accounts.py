@@ -2,16 +2,19 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from keycluster.client import errors
 from keycluster.client.key_client import RegionOperations
 from keycluster.cluster.wire.admin import AccountDependent, AccountEntry
+from keycluster.cluster.wire.guardrail_losses import added_up, loss_sentences
 from keycluster.reports.command_lines import command
 from keycluster.reports.impacts import NO_CHANGE, PERMANENT, Impact, restoring
 
 CLOSURE_DAYS_DEFAULT: Final = 30
 _ACCESS_BY: Final = {"key-policy": "key policy", "grant": "grant", "role": "role"}
+_UNCHECKED: Final = "The access that would end wasn't checked: {}"
 _RELATED: Final = {"replica": "replica", "primary": "primary key", "sibling": "other replica"}
 
 
@@ -47,25 +50,29 @@ async def close(
     target = f"account {label(found)}"
     if found.state in ("Erasing", "Closed"):
         return Impact(target=target, effect=f"None: its state is {found.state}.", undo=NO_CHANGE, state=found.state)
-    dependents = await dependents_of(client, found.account) if lists_dependents else []
+    is_active = found.state == "Active"
+    dependents, unchecked = list[AccountDependent](), tuple[str, ...]()
+    if lists_dependents:
+        try:
+            dependents = await dependents_of(client, found.account)
+        except errors.AccessDeniedException as error:  # The scope `custody` may close it, but read no policy.
+            unchecked = (_UNCHECKED.format(error.message),)
     return Impact(
         target=target,
         effect="Its users, roles and root lose all access immediately, and nobody can use its keys. After "
         f"{days or CLOSURE_DAYS_DEFAULT} days the region deletes its {counted(found.keys, 'key')}, whatever "
         "their policies, and its identities, grants and providers. Data under those keys is then unreadable.",
-        undo="Resume the account before then. That also ends its suspension. Afterwards, this can't be undone.",
-        undo_command=command("account resume", found.name or found.account),
-        risks=tuple([await _loss(client, each) for each in dependents]),
+        undo=f"Resume the account before then{'' if is_active else ', and suspend it again'}. Afterwards, this can't "
+        "be undone.",
+        undo_command=command("account resume", found.name or found.account) if is_active else "",
+        risks=(*[await _loss(client, each) for each in dependents], *unchecked),
+        omissions=unchecked,
         state=(found.state, found.keys, tuple((each.name, each.via) for each in dependents)),
     )
 
 
 async def _loss(client: RegionOperations, dependent: AccountDependent) -> str:
     name, via = dependent.name, dependent.via
-    if via == "service":
-        return f"This is the account of the service {name}, which stops working for every account."
-    if via == "replica":
-        return f"The closure is refused while its keys have {related_keys(dependent)}."
     if via in _RELATED:
         return f"Its keys have {related_keys(dependent)}, which this doesn't close."
     if name.isdigit():
@@ -82,7 +89,7 @@ def suspend(accounts: Sequence[AccountEntry]) -> Impact:
         else "no account",
         effect="Its users, roles and root lose all access immediately, and nobody can use its keys in this region. "
         "Nothing is deleted.",
-        undo="Resume it, which affects custody." if active else NO_CHANGE,
+        undo="Resume it with an access key of the scope `all`. That affects custody." if active else NO_CHANGE,
         undo_command=command("account resume", *active) if active else "",
     )
 
@@ -97,6 +104,18 @@ async def replace_guardrail(client: RegionOperations, *, is_removed: bool) -> Im
             target=impact.target, effect=impact.effect, undo="Remove it." if undo else NO_CHANGE, undo_command=undo
         )
     return restoring(impact, previous, lambda file: command("account guardrail set", file))
+
+
+async def with_guardrail_losses(client: RegionOperations, impact: Impact, policy: str) -> Impact:
+    """Adds the access that a new guardrail would end. Raises the region's error for an invalid one."""
+    try:
+        pages = client.paginate(client.preview_guardrail, policy=policy)
+        losses = added_up([loss async for page in pages for loss in page.losses])
+    except (errors.AccessDeniedException, errors.UnknownOperationException) as error:
+        unchecked = _UNCHECKED.format(error.message)
+        return replace(impact, risks=(*impact.risks, unchecked), omissions=(unchecked,))
+    effect = impact.effect if losses else f"{impact.effect} Nobody loses access."
+    return replace(impact, effect=effect, risks=(*loss_sentences(losses), *impact.risks), details={"Losses": losses})
 
 
 def reset_key_policy(key: str) -> Impact:

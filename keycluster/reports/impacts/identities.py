@@ -163,17 +163,6 @@ async def end_access_key(client: RegionOperations, access_key_id: str, *, user: 
     return reversible(impact, is_change=key and key.status == "Active", needs="iam:ListAccessKeys")
 
 
-async def check_session(client: RegionOperations, session: str) -> None:
-    """Raises NoSuchEntityException if there is no such session to revoke, unless the caller may not list sessions."""
-
-    async def is_valid() -> bool:
-        pages = client.paginate(client.list_role_sessions, access_key_id=session)
-        return session in {each.access_key_id async for page in pages for each in page.sessions}
-
-    if await if_allowed(is_valid()) is False:
-        raise errors.NoSuchEntityException(f"The account has no valid session {session}.")
-
-
 async def revoke_sessions(client: RegionOperations, *, session: str | None, role: str | None) -> Impact:
     """Describes revoking one session, or else all sessions of a role."""
     if role:

@@ -2,11 +2,11 @@
 
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from keycluster.client import errors
 from keycluster.client.key_client import RegionOperations
-from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.wire.access import DENIED
 from keycluster.cluster.wire.operations import GrantListEntry, KeyMetadata
 from keycluster.reports import last_use
@@ -16,26 +16,37 @@ from keycluster.reports.last_use import if_allowed
 from keycluster.reports.recent_calls import SECONDS_DEFAULT, RecentCalls, calls_after_alias_move
 
 CALLERS_SHOWN_MAX: Final = 20
+_CIPHERTEXTS_LOST: Final = "Then nothing that it has encrypted can be decrypted with it."
+_LOSSES: Final = {
+    "SIGN_VERIFY": "Then it signs nothing, and only a saved copy of its public key verifies its signatures.",
+    "GENERATE_VERIFY_MAC": "Then none of its MACs can be verified with it.",
+    "KEY_AGREEMENT": "Then none of its shared secrets can be derived with it.",
+    "ENCAPSULATE_DECAPSULATE": "Then none of its shared secrets can be decapsulated with it.",
+}
 
 
-async def _described(client: RegionOperations, key: str) -> KeyMetadata | None:
+async def described(client: RegionOperations, key: str) -> KeyMetadata | None:
     found = await if_allowed(client.describe_key(key_id=key))
     return found.key_metadata if found else None
 
 
-def _other_regions(metadata: KeyMetadata | None) -> tuple[str, ...]:
+def other_regions(metadata: KeyMetadata | None) -> tuple[str, ...]:
     related = metadata.multi_region_configuration if metadata else None
     if metadata is None or related is None:
         return ()
     keys = (related.primary_key, *(related.replica_keys or ()))
-    regions = [each.region or "" for each in keys if each is not None and each.arn != metadata.arn]
+    return tuple(each.region or "" for each in keys if each is not None and each.arn != metadata.arn)
+
+
+def _unaffected_regions(metadata: KeyMetadata | None) -> tuple[str, ...]:
+    regions = other_regions(metadata)
     return (
         (f"The related keys in {', '.join(regions)} have the same material, and aren't affected.",) if regions else ()
     )
 
 
 async def disable(client: RegionOperations, key: str) -> Impact:
-    metadata = await _described(client, key)
+    metadata = await described(client, key)
     state = metadata and metadata.key_state
     impact = Impact(
         target=f"key {key}",
@@ -43,17 +54,17 @@ async def disable(client: RegionOperations, key: str) -> Impact:
         last_use=await last_use.of_key(client, key),
         undo="Enable the key.",
         undo_command=command("key enable", key),
-        risks=_other_regions(metadata),
+        risks=_unaffected_regions(metadata),
         state=state,
     )
+    if state == "Unavailable":  # A disconnected key store hides whether its key is enabled.
+        return replace(impact, undo="Enable the key, if it is enabled now.", undo_command="")
     return reversible(impact, is_change=state == "Enabled" if metadata else None, needs="kms:DescribeKey")
 
 
 async def schedule_deletion(client: RegionOperations, key: str, days: int) -> Impact:
-    if not 7 <= days <= 30:
-        raise errors.ValidationException("The waiting period must be from 7 to 30 days.")
-    metadata = await _described(client, key)
-    related = metadata and metadata.multi_region_configuration
+    metadata = await described(client, key)
+    related, usage = metadata and metadata.multi_region_configuration, (metadata and metadata.key_usage) or ""
     when = time.strftime("on %Y-%m-%d at about %H:%M UTC", time.gmtime(time.time() + days * last_use.DAY_S))
     when = f"in {days} days, {when}"
     if related and related.multi_region_key_type == "PRIMARY" and related.replica_keys:
@@ -61,28 +72,37 @@ async def schedule_deletion(client: RegionOperations, key: str, days: int) -> Im
         when = f"{days} days after the last of its replicas ({regions}) is deleted, which this step doesn't schedule"
     elif metadata is None:
         when += ", or later if it has replicas"
+    state, undo = metadata and metadata.key_state, "Cancel the deletion within the waiting period"
+    is_known = state in ("Enabled", "Disabled", "PendingImport")
     return Impact(
         target=f"key {key}",
-        effect=f"The key stops working immediately. It is destroyed {when}. Then nothing that it has encrypted can be "
-        "decrypted with it.",
+        effect=f"The key stops working immediately. It is destroyed {when}. {_LOSSES.get(usage, _CIPHERTEXTS_LOST)}",
         last_use=await last_use.of_key(client, key),
-        undo="Cancel the deletion within the waiting period. That leaves the key disabled, until you enable it.",
-        undo_command=command("key cancel-deletion", key),
-        risks=_other_regions(metadata),
-        state=metadata and metadata.key_state,
+        undo=f"{undo}." if is_known else f"{undo}, with `keycluster key cancel-deletion`. The key then stays off.",
+        undo_command=command("key cancel-deletion", key, enable=state == "Enabled") if is_known else "",
+        risks=_unaffected_regions(metadata),
+        state=state,
     )
 
 
-async def delete_material(client: RegionOperations, key: str) -> Impact:
+async def delete_material(client: RegionOperations, key: str, material_id: str | None = None) -> Impact:
+    metadata, listed = await described(client, key), None
+    if material_id or (metadata and metadata.current_key_material_id):
+        listed = await if_allowed(client.list_key_materials(key_id=key))
+    wanted = material_id or (metadata and metadata.current_key_material_id)
+    material = next((each for each in (listed.materials if listed else ()) if each.key_material_id == wanted), None)
     expires = "WHEN"
-    if (metadata := await _described(client, key)) is not None:
-        expires = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(metadata.valid_to)) if metadata.valid_to else "never"
+    if (known := material if wanted else metadata) is not None:  # The key's own date is its materials' earliest.
+        expires = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(known.valid_to)) if known.valid_to else "never"
+    is_new = material is not None and material.key_material_state == "PENDING_ROTATION"
+    is_disabled = metadata is not None and metadata.key_state == "Disabled" and not is_new
     return Impact(
-        target=f"key {key}",
+        target=f"material {material_id} of key {key}" if material_id else f"key {key}",
         effect="The key is unusable without the material, unless that is only pending rotation.",
         last_use=await last_use.of_key(client, key),
-        undo="Import the same material again. Without your own copy, its ciphertexts are lost.",
-        undo_command=command("key import", key, "material.bin", expires=expires),
+        undo="Import the same material again. Without your own copy, its ciphertexts are lost."
+        + (" The import enables the key, so disable it again." if is_disabled else ""),
+        undo_command="" if is_disabled else command("key import", key, "material.bin", expires=expires, new=is_new),
     )
 
 
@@ -120,7 +140,7 @@ async def untag(client: RegionOperations, key: str, names: Sequence[str]) -> Imp
         effect="Policies with a condition on the tag may allow or deny other requests than before.",
         last_use=await last_use.of_key(client, key),
         undo="The key has no such tag." if listed and not pairs else "Add the tag again.",
-        undo_command=command("key tag", key, *pairs) if pairs else "",
+        undo_command=command("key tag", key, *pairs) if pairs and not any("=" in name for name in names) else "",
         state=pairs,
     )
 
@@ -134,8 +154,9 @@ async def change_alias(
     seconds: float = SECONDS_DEFAULT,
 ) -> Impact:
     """Describes moving an alias to another key or, if `to` is None, deleting it. Checking the callers takes seconds."""
-    metadata = await _described(client, alias)
+    metadata = await described(client, alias)
     key, verb = metadata and metadata.key_id, "create" if to is None else "update"
+    is_doomed = metadata is not None and metadata.key_state in ("PendingDeletion", "PendingReplicaDeletion")
     effect = f"Requests that name {alias} fail. The key itself stays."
     risks: tuple[str, ...] = ()
     omissions: tuple[str, ...] = ()
@@ -143,11 +164,7 @@ async def change_alias(
         effect = (
             f"Requests that name {alias} use key {to}. A Decrypt that names it fails for the old key's ciphertexts."
         )
-        if (new := await _described(client, to)) and metadata and _kind(new) != _kind(metadata):
-            raise errors.ValidationException(
-                f"{alias} names a {metadata.key_spec} key for {metadata.key_usage}, and can only be moved to a key of "
-                f"the same type and key usage. Key {to} is a {new.key_spec} key for {new.key_usage}."
-            )
+        new = await described(client, to)
         if new and not new.enabled:
             risks = (f"Key {to} is in the state {new.key_state}, so requests that name the alias will fail.",)
         if checks_callers:
@@ -165,18 +182,12 @@ async def change_alias(
         target=f"{alias}, which names key {key}" if key else alias,
         effect=effect,
         last_use=await last_use.of_key(client, key) if key else last_use.unknown("needs kms:DescribeKey"),
-        undo="Point the alias to its old key.",
-        undo_command=command(f"alias {verb}", alias, key) if key else "",
+        undo=f"Point the alias to its old key{', once that is no longer pending deletion' * is_doomed}.",
+        undo_command=command(f"alias {verb}", alias, key) if key and not is_doomed else "",
         risks=risks,
         omissions=omissions,
         state=key,
     )
-
-
-def _kind(key: KeyMetadata) -> tuple[str | None, bool]:
-    """Returns the properties that UpdateAlias can't change."""
-    spec = KEY_SPECS.get(key.key_spec or "")
-    return key.key_usage, spec is None or spec.is_pair
 
 
 def _denied_callers(calls: RecentCalls, *, old_arn: str | None) -> Iterator[str]:
@@ -205,6 +216,7 @@ async def revoke_grant(client: RegionOperations, key: str, grant_id: str) -> Imp
     if listed is not None and not listed.grants:
         raise errors.NotFoundException(f"Grant ID {grant_id} not found")
     grant = listed.grants[0] if listed else None
+    is_off = (metadata := await described(client, key)) is not None and not metadata.enabled
     target = f"grant {grant_id}"
     if grant is not None:
         target += f" of {', '.join(grant.operations)} to {grant.grantee_principal or grant.grantee_service_principal}"
@@ -212,8 +224,8 @@ async def revoke_grant(client: RegionOperations, key: str, grant_id: str) -> Imp
         target=target,
         effect="The grantee loses this access immediately, unless a policy or another grant also gives it.",
         last_use=await last_use.of_key(client, key),
-        undo="Create the grant again. It gets another id and token.",
-        undo_command="" if grant is None else _creation_of(grant, key),
+        undo=f"Create the grant again{', once the key is enabled' if is_off else ''}. It gets another id and token.",
+        undo_command="" if grant is None or is_off else _creation_of(grant, key),
     )
 
 

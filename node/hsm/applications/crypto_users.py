@@ -8,7 +8,7 @@ application can't try out another user's passwords or lock that user out.
 """
 
 from collections import Counter
-from typing import Final
+from typing import Final, override
 
 from keycluster.cluster.environment import Clock, Entropy, Helpers
 from keycluster.cluster.wire.hsm import KMS_USER, HsmCode, HsmRefusal, HsmRole, LogIn, Spread
@@ -77,6 +77,7 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
         user = self._record(name)
         return None if user is None else Account(name, user.generation)
 
+    @override
     def _version_time_s(self, user: CryptoUserFact) -> int:
         return super()._version_time_s(user) + ERA_S * min(2 * (user.generation - 1) + user.is_deleted, ERAS_MAX)
 
@@ -100,6 +101,7 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
     def depart(self, client: ClientSession) -> None:
         self.connections -= Counter([client.name])
 
+    @override
     def check(self, client: ClientSession) -> None:
         """Raises `HsmRefusal` if the client's certificate or login has been revoked."""
         store, serial = self._sharing.store, client.serial.encode()
@@ -130,6 +132,7 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
 
     # Password changes.
 
+    @override
     async def _authorise_change(self, client: ClientSession) -> None:
         # The client must have logged in with the current password. Fetch the peers' updates before checking that, or a
         # session on a lagging node could restore a password that has been replaced.

@@ -7,10 +7,10 @@ from keycluster.cluster.wire.hsm_applications import UserOption
 from keycluster.cluster.wire.hsm_facts import FactKind, UserOptionFact
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.pkcs11 import CKM
+from keycluster.node.common.hsm_protocol.facts import content_of
 from keycluster.node.hsm.state.objects import Account
 from keycluster.node.hsm.state.record_store import RecordStore
 from keycluster.node.hsm.state.restriction_records import Permission
-from keycluster.node.hsm_protocol.facts import content_of
 
 
 def option_record_name(user: str, option: UserOption) -> bytes:

@@ -12,5 +12,5 @@ automatic.py        writes and checks automatic backups
 rotation.py         the handlers for the requests of `cluster/wire/hsm_rotation.py`
 commands.py         the handlers for the requests of `cluster/wire/hsm_custody.py`
 
-The officer's side is in `node/hsm/officer/`.
+The officer's side is in `keycluster/officer/`.
 """

@@ -34,6 +34,8 @@ from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import BackupState, SetBackupStore
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
+from keycluster.node.common.hsm_protocol.facts import content_of
+from keycluster.node.common.settings.toml_file import ConfigError
 from keycluster.node.hsm.custody import backup_store
 from keycluster.node.hsm.custody.backup_store import DAY_S, HOUR_S, ListedBackup
 from keycluster.node.hsm.custody.coverage import BackupContents
@@ -43,8 +45,6 @@ from keycluster.node.hsm.state.log import HsmLog, NotLogged
 from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError
-from keycluster.node.hsm_protocol.facts import content_of
-from keycluster.node.settings.toml_file import ConfigError
 
 SETTING: Final = BACKUP_RECORDS + b"store"
 """The name of the `OBJECT` record that holds the settings for automatic backups (`SetBackupStore`)."""

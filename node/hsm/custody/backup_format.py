@@ -28,17 +28,17 @@ from keycluster.cluster.wire.approvals import NONCE_BYTES
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact
 from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
-from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key
-from keycluster.node.hsm_protocol.ca_chain import CaChain
-from keycluster.node.hsm_protocol.facts import (
+from keycluster.node.common.hsm_protocol.ca_chain import CaChain
+from keycluster.node.common.hsm_protocol.facts import (
     RecordRefused,
     check_record,
     content_of,
     is_kmip_object,
     needed_device_keys,
 )
-from keycluster.node.identity.pki import CertificateRefused, public_key_of
-from keycluster.node.identity.recovery_key import OpenRecoveryKey
+from keycluster.node.common.identity.pki import CertificateRefused, public_key_of
+from keycluster.node.common.identity.recovery_key import OpenRecoveryKey
+from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key
 
 MAGIC: Final = b"KCHSMB\x00"
 VERSION: Final = 3

@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 
 from keycluster.cluster.environment import Bucket, ObjectStore, ObjectStoreFailed
 from keycluster.cluster.types import SECOND
+from keycluster.node.common.settings.toml_file import ConfigError
+from keycluster.node.common.settings.values import parse_objects
 from keycluster.node.hsm.custody.backup_format import BackupHeader
-from keycluster.node.settings.toml_file import ConfigError
-from keycluster.node.settings.values import parse_objects
 
 SUFFIX: Final = ".backup"
 HOUR_S, DAY_S = 3_600, 86_400

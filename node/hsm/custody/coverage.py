@@ -18,9 +18,7 @@ from msgspec import Struct
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_attributes import read_extra
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
-from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS, stored_recovery_key_id
-from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm_protocol.facts import (
+from keycluster.node.common.hsm_protocol.facts import (
     KMIP_KEY,
     RecordId,
     content_of,
@@ -28,6 +26,8 @@ from keycluster.node.hsm_protocol.facts import (
     is_destroyed_kmip_object,
     is_session_tombstone,
 )
+from keycluster.node.hsm.custody.recovery_key import BACKUP_RECORDS, stored_recovery_key_id
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 RECEIPT: Final = BACKUP_RECORDS + b"receipt-%d"
 DIGEST_BYTES: Final = 12

@@ -25,11 +25,11 @@ from keycluster.cluster.wire.hsm_rotation import (
     Rotation,
     SettleSetAsideKeys,
 )
+from keycluster.node.common.hsm_protocol.facts import content_of, is_suspension
 from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
 from keycluster.node.hsm.custody.rotation import check_rotation
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm_protocol.facts import content_of, is_suspension
 
 
 def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR0912  # A case for each request.

@@ -47,12 +47,12 @@ from keycluster.cluster.wire.hsm_officer import (
     WrapMaskingKey,
 )
 from keycluster.cluster.wire.hsm_rotation import ContinueRotation, ReadRotation
+from keycluster.node.common.hsm_protocol.facts import content_of, supersedes
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.custody.descriptions import describe
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.state.certificates import ClientCertificate, Lookup
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm_protocol.facts import content_of, supersedes
 
 EXEMPT: Final = (
     ReadStatus, ReadLog, ReadFacts, DescribeKeys, ListKeys, ListObjects, ListCryptoUsers, ReadCustody, RequestChallenge,

@@ -3,8 +3,8 @@
 from keycluster.cluster.wire.approvals import Quorum
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME
 from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.common.hsm_protocol.facts import content_of
 from keycluster.node.hsm.state.certificates import Lookup
-from keycluster.node.hsm_protocol.facts import content_of
 
 
 def stored_quorum(lookup: Lookup) -> Quorum:

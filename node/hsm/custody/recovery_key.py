@@ -23,12 +23,12 @@ from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.common.hsm_protocol.facts import RecordRefused, content_of
+from keycluster.node.common.identity.pki import Authority, AuthorityName
+from keycluster.node.common.identity.recovery_key import OpenRecoveryKey, RecoveryKey
 from keycluster.node.hsm.state.certificates import Lookup
 from keycluster.node.hsm.tenant import Tenant
 from keycluster.node.hsm.token.recovery import RECOVERY_KEY_EXPONENT, RECOVERY_KEY_TYPE
-from keycluster.node.hsm_protocol.facts import RecordRefused, content_of
-from keycluster.node.identity.pki import Authority, AuthorityName
-from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
 
 LABEL: Final = b"keycluster/hsm/recovery-key/1"
 NO_RECOVERY_KEY: Final = "the cluster has no recovery key: `keycluster hsm backup new-key` creates one"

@@ -9,6 +9,7 @@ from keycluster.cluster.environment import Clock, Entropy, WrapError
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
+from keycluster.node.common.hsm_protocol.facts import is_news, without_session_keys
 from keycluster.node.hsm.custody.backup_format import BackupHeader, new_header, write_backup
 from keycluster.node.hsm.custody.coverage import BackupContents, BackupCoverage
 from keycluster.node.hsm.custody.recovery_key import NO_RECOVERY_KEY, stored_recovery_key
@@ -16,7 +17,6 @@ from keycluster.node.hsm.fresh_material import FreshMaterial
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import Token
-from keycluster.node.hsm_protocol.facts import is_news, without_session_keys
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,11 +86,6 @@ class Fields:
         except ValueError:
             raise KmipRefusal(ResultReason.INVALID_FIELD, f"{named(tag)} {value} isn't supported") from None
 
-    def ignore(self, *tags: Tag) -> None:
-        """Consumes fields that have no effect."""
-        for tag in tags:
-            self.all(tag)
-
     def end(self) -> None:
         """Raises `KmipRefusal` if any field wasn't consumed."""
         for tag in self._fields:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from keycluster.cluster.environment import Clock, Helpers
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmRefusal, MakeKey
+from keycluster.node.common.hsm_protocol.facts import KMIP_KEY
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.clients import KmipClient
@@ -12,7 +13,6 @@ from keycluster.node.hsm.rate_limit import KeyUseLimiter
 from keycluster.node.hsm.state.log import HsmLog, NotLogged
 from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.token.interface import Token, TokenError
-from keycluster.node.hsm_protocol.facts import KMIP_KEY
 
 
 class KmipHost:

@@ -6,7 +6,7 @@ that field needs a key that only the HSM tokens hold. The other fields are plain
 
 from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
-from typing import Final
+from typing import Final, override
 
 import msgspec
 from msgspec import Struct
@@ -73,6 +73,7 @@ class ManagedObject(Struct, frozen=True, array_like=True):
     version: int = 0
     """Version of the signed record that this was read from, or 0 for a new object."""
 
+    @override
     def __repr__(self) -> str:
         return f"ManagedObject({self.uid}, {self.kind.name})"
 

@@ -19,6 +19,7 @@ import trio
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import FACT_BYTES_MAX, Fact, FactKind
+from keycluster.node.common.hsm_protocol.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, KMIP_OBJECT, is_kmip_object
 from keycluster.node.hsm.keys import refusal_of
 from keycluster.node.hsm.kmip.attributes import END_DATES, STRICTER, Name, with_value
 from keycluster.node.hsm.kmip.fields import KmipRefusal
@@ -32,7 +33,6 @@ from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.restriction_records import Permission
 from keycluster.node.hsm.token.interface import TokenError
-from keycluster.node.hsm_protocol.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, KMIP_OBJECT, is_kmip_object
 
 OVERTAKEN_TEXT: Final = "another member has just changed the object: try again"
 INDEXED_AT_ONCE: Final = 64

@@ -18,7 +18,7 @@ exactly those that were validated, and padding can't hide data.
 import struct
 from collections.abc import Callable
 from enum import IntEnum
-from typing import Final
+from typing import Final, override
 
 from msgspec import Struct
 
@@ -90,6 +90,7 @@ class Item(Struct, frozen=True):
     kind: Kind
     value: Value
 
+    @override
     def __repr__(self) -> str:
         """Describes the item without its value, which may be a key."""
         return f"Item({self.tag:06X}, {self.kind.name})"

@@ -13,9 +13,8 @@ from keycluster.cluster.wire.hsm_facts import (
     FactKind,
     MemberFact,
 )
-from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
-from keycluster.node.hsm_protocol.ca_chain import CaChain
-from keycluster.node.hsm_protocol.facts import (
+from keycluster.node.common.hsm_protocol.ca_chain import CaChain
+from keycluster.node.common.hsm_protocol.facts import (
     MEMBER_REPORT,
     RecordId,
     RecordRefused,
@@ -27,6 +26,7 @@ from keycluster.node.hsm_protocol.facts import (
     is_news,
     merge,
 )
+from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 
 
 @dataclass(frozen=True, slots=True)

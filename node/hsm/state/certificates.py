@@ -19,9 +19,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, RevocationFact
+from keycluster.node.common.hsm_protocol.facts import content_of
+from keycluster.node.common.identity.pki import SERIAL_BYTES, CertificateRefused
 from keycluster.node.hsm.tenant import KMIP_CLIENT, Tenant, certified_name
-from keycluster.node.hsm_protocol.facts import content_of
-from keycluster.node.identity.pki import SERIAL_BYTES, CertificateRefused
 
 VALIDITY_S: Final = 3_650 * 86_400
 """The validity period of a client certificate.

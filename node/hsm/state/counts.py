@@ -6,12 +6,12 @@ from typing import Final
 from keycluster.cluster.wire.hsm_applications import ContentType
 from keycluster.cluster.wire.hsm_facts import CryptoUserFact, Fact, FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import Counted
+from keycluster.node.common.hsm_protocol.facts import KMIP_KEY, is_destroyed_kmip_object, is_kmip_object
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.record_store import RecordStore
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.user_records import stored_user
 from keycluster.node.hsm.tenant import KMIP_CLIENT
-from keycluster.node.hsm_protocol.facts import KMIP_KEY, is_destroyed_kmip_object, is_kmip_object
 
 _CONTENTS: Final = {
     ContentType.CERTIFICATE: Counted.CERTIFICATES,

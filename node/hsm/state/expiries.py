@@ -11,12 +11,12 @@ import trio
 from keycluster.cluster.wire.hsm_applications import CRYPTO_USER, certificate_name
 from keycluster.cluster.wire.hsm_facts import CryptoUserFact, FactKind
 from keycluster.cluster.wire.hsm_officer import ClientKind, UserStatus
+from keycluster.node.common.hsm_protocol.ca_chain import CaChain
+from keycluster.node.common.identity.pki import expiry_of, public_key_of
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX, is_revoked, recorded_certificate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.user_records import stored_user
 from keycluster.node.hsm.tenant import KMIP_CLIENT, certified_name
-from keycluster.node.hsm_protocol.ca_chain import CaChain
-from keycluster.node.identity.pki import expiry_of, public_key_of
 
 REFUSED: Final = 0
 """The effective expiry of a certificate that a rotation has invalidated without a renewal period."""

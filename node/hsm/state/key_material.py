@@ -8,8 +8,8 @@ from typing import Final
 
 from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_facts import DeviceMaterialFact, Fact
+from keycluster.node.common.hsm_protocol.facts import content_of, material_name, material_name_of
 from keycluster.node.hsm.token.interface import CiphertextRefused, KeyNotAccepted, Token, TokenError, Use
-from keycluster.node.hsm_protocol.facts import content_of, material_name, material_name_of
 
 CHECKED: Final = b"keycluster/hsm/check/1"
 """The test plaintext that a new key encrypts. A token that can decrypt the result has imported the right key."""

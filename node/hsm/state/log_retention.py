@@ -1,4 +1,4 @@
-"""Deletes the oldest files of an HSM node's log, by the rule of a region's trail (`node/storage/retention_rule.py`).
+"""Deletes an HSM node's oldest log files, by the rule of a region's trail (`node/common/storage/retention_rule.py`).
 
 The log is the only record of the use of applications' and KMIP clients' keys. Files go strictly in order, so the rest
 of the hash chain stays whole.
@@ -18,12 +18,19 @@ import trio
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
+from keycluster.node.common.storage.retention_rule import (
+    DATED,
+    EarlyRemoval,
+    RetentionRule,
+    Space,
+    moment_of,
+    trimmed_size,
+)
 from keycluster.node.hsm.state.log import HsmLog
 from keycluster.node.hsm.state.log_files import file_name, read_frames
 from keycluster.node.hsm.state.member_reports import reported_version
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.storage.retention_rule import DATED, EarlyRemoval, RetentionRule, Space, moment_of, trimmed_size
 
 EVERY_S: Final = 60.0
 NOTE_NAME: Final = "early-removal.json"

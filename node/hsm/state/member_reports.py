@@ -11,8 +11,8 @@ from msgspec import Struct
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
+from keycluster.node.common.hsm_protocol.facts import MEMBER_REPORT, content_of
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm_protocol.facts import MEMBER_REPORT, content_of
 
 
 class MemberReport(Struct, frozen=True, array_like=True):

@@ -7,9 +7,9 @@ that a running node can switch without decrypting that file.
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.common.hsm_protocol.facts import MEMBER_CERTIFICATE
+from keycluster.node.common.identity.pki import expiry_of, public_key_of
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm_protocol.facts import MEMBER_CERTIFICATE
-from keycluster.node.identity.pki import expiry_of, public_key_of
 
 
 class MemberTls:

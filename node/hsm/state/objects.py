@@ -18,10 +18,10 @@ from msgspec.structs import replace
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, SharedNames, ShareFact
+from keycluster.node.common.hsm_protocol.facts import RecordId, RecordSigner, content_of, is_news, merge
 from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 from keycluster.node.hsm.state.restriction_records import Permission, restricted_name
 from keycluster.node.hsm.token.interface import MaskedKey, Token, TokenError
-from keycluster.node.hsm_protocol.facts import RecordId, RecordSigner, content_of, is_news, merge
 
 OBJECT_KINDS: Final = (
     FactKind.APPLICATION_OBJECT,

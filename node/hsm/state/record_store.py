@@ -36,7 +36,7 @@ from keycluster.cluster.store.structure import check_structure
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
-from keycluster.node.hsm_protocol.facts import RecordId, is_news, is_restriction
+from keycluster.node.common.hsm_protocol.facts import RecordId, is_news, is_restriction
 
 FILE_NAME: Final = "facts.db"
 DAMAGED_NAME: Final = "damaged"

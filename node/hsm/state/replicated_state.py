@@ -35,14 +35,8 @@ from keycluster.cluster.wire.hsm_facts import (
     KeyFact,
     MemberFact,
 )
-from keycluster.node.hsm.state.adoption import AdoptionLock, AdoptionSource, adoption
-from keycluster.node.hsm.state.key_material import KeyMaterialStore
-from keycluster.node.hsm.state.objects import OBJECT_KINDS, Account, ApplicationObjects
-from keycluster.node.hsm.state.record_store import LocalKeyState, RecordStore, StoreUpdate
-from keycluster.node.hsm.state.user_records import stored_user
-from keycluster.node.hsm.token.interface import Token, TokenError
-from keycluster.node.hsm_protocol.ca_chain import CaChain
-from keycluster.node.hsm_protocol.facts import (
+from keycluster.node.common.hsm_protocol.ca_chain import CaChain
+from keycluster.node.common.hsm_protocol.facts import (
     KMIP_KEY,
     RecordId,
     RecordRefused,
@@ -56,7 +50,13 @@ from keycluster.node.hsm_protocol.facts import (
     key_record_name,
     material_name,
 )
-from keycluster.node.hsm_protocol.link_client import HsmMember
+from keycluster.node.common.hsm_protocol.link_client import HsmMember
+from keycluster.node.hsm.state.adoption import AdoptionLock, AdoptionSource, adoption
+from keycluster.node.hsm.state.key_material import KeyMaterialStore
+from keycluster.node.hsm.state.objects import OBJECT_KINDS, Account, ApplicationObjects
+from keycluster.node.hsm.state.record_store import LocalKeyState, RecordStore, StoreUpdate
+from keycluster.node.hsm.state.user_records import stored_user
+from keycluster.node.hsm.token.interface import Token, TokenError
 
 ENCRYPTIONS_MAX: Final = 2**32
 """Maximum encryptions per key with random nonces (NIST SP 800-38D, 8.3)."""

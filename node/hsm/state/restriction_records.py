@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, RestrictionFact
+from keycluster.node.common.hsm_protocol.facts import RESTRICTION, content_of, is_restriction
 from keycluster.node.hsm.state.record_store import RecordStore
-from keycluster.node.hsm_protocol.facts import RESTRICTION, content_of, is_restriction
 
 PREFIXES_CACHED: Final = 4_096
 """The number of permissions whose record name prefixes are cached, because each request looks up its user's."""

@@ -11,11 +11,11 @@ from typing import Final
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import CRYPTO_USER
 from keycluster.cluster.wire.hsm_facts import OFFICER
+from keycluster.node.common.hsm_protocol.ca_chain import VERIFIED_MAX
+from keycluster.node.common.identity.pki import public_key_of
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
-from keycluster.node.hsm_protocol.ca_chain import VERIFIED_MAX
-from keycluster.node.identity.pki import public_key_of
 
 MISSED_ROTATION: Final = (
     "this member hasn't learnt of the last rotation, because it can't reach a member that has. The officer must "

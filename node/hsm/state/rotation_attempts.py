@@ -10,6 +10,7 @@ record, and refuses joins until it learns the outcome. There is no timeout, beca
 
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
+from itertools import batched
 from typing import Final
 
 import trio
@@ -19,10 +20,10 @@ from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import FACTS_MAX
 from keycluster.cluster.wire.hsm_rotation import RotationAttempt
+from keycluster.node.common.hsm_protocol.ca_chain import CaChain
+from keycluster.node.common.hsm_protocol.facts import content_of
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm_protocol.ca_chain import CaChain
-from keycluster.node.hsm_protocol.facts import content_of
 
 OPEN: Final = 1
 CLOSED: Final = 2
@@ -140,8 +141,8 @@ class RotationAttempts:
         Returns the peers for which either step failed.
         """
         told = set(peers)
-        for start in range(0, len(records), FACTS_MAX):
-            told &= await self._others.tell(records[start : start + FACTS_MAX])
+        for batch in batched(records, FACTS_MAX):
+            told &= await self._others.tell(batch)
         return set(peers) - await self._others.catch_up_with(told)
 
     async def _close(self, attempts: list[Fact]) -> list[Fact]:

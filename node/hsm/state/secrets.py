@@ -8,18 +8,18 @@ lock           locked by the process that uses the directory
 """
 
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 import msgspec
 from msgspec import Struct
 
 from keycluster.cluster.environment import Disk, Entropy, TlsIdentity
 from keycluster.cluster.types import NodeId
+from keycluster.node.common.seals.sealing import SEALED_NAME, Seal, SealError, open_bytes, read_sealed, seal_bytes
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.state.record_store import STORE_KEY_BYTES, RecordStore
 from keycluster.node.hsm.state.replicated_state import MemberIdentity
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.seals.sealing import SEALED_NAME, Seal, SealError, open_bytes, read_sealed, seal_bytes
 
 TOKEN_SECRET_BYTES: Final = 32
 RECORDS_FOLDER: Final = "facts"
@@ -35,6 +35,7 @@ class TokenPins(Struct, frozen=True, array_like=True):
     """The PIN of the token's security officer (SO)."""
     user: bytes
 
+    @override
     def __repr__(self) -> str:
         return "TokenPins()"
 
@@ -62,6 +63,7 @@ class HsmSecrets(Struct, frozen=True, array_like=True, tag="hsm-1"):
     token_pins: TokenPins | None = None
     """Set if the tenant initialised the token. Otherwise the PINs are derived from `token_secret`."""
 
+    @override
     def __repr__(self) -> str:
         return f"HsmSecrets(cluster_id={self.cluster_id!r}, node={self.node!r})"
 

@@ -17,9 +17,9 @@ import trio
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.node.common.hsm_protocol.facts import is_session_tombstone
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm_protocol.facts import is_session_tombstone
 
 SWEEP_S: Final = 15.0
 """The least time between steps 1 and 2. It exceeds the timeout of a push, which may still carry the key."""

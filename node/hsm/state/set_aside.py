@@ -15,11 +15,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact, ObjectFact
-from keycluster.node.hsm.state.adoption import is_undone
-from keycluster.node.hsm.state.certificates import Lookup
-from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm.state.restriction_records import restricted_name
-from keycluster.node.hsm_protocol.facts import (
+from keycluster.node.common.hsm_protocol.facts import (
     KMIP_KEY,
     KMIP_OBJECT,
     RecordRefused,
@@ -30,7 +26,11 @@ from keycluster.node.hsm_protocol.facts import (
     is_session_tombstone,
     kept_key_record_name,
 )
-from keycluster.node.identity.pki import public_key_of
+from keycluster.node.common.identity.pki import public_key_of
+from keycluster.node.hsm.state.adoption import is_undone
+from keycluster.node.hsm.state.certificates import Lookup
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.restriction_records import restricted_name
 
 SET_ASIDE_TEXT: Final = "it has set aside updates from its absence: run `keycluster hsm rotate --resume`"
 _UPDATES: Final = {

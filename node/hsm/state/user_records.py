@@ -11,9 +11,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster.wire.hsm_facts import CryptoUserFact, FactKind, UserFact
+from keycluster.node.common.hsm_protocol.facts import content_of
 from keycluster.node.hsm.state.record_store import RecordStore
 from keycluster.node.hsm.state.restriction_records import Permission
-from keycluster.node.hsm_protocol.facts import content_of
 
 NO_EPOCH: Final = 0
 """The password epoch of a user whose concurrent password resets conflict. No session is valid for it."""

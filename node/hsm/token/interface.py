@@ -21,15 +21,13 @@ Key names are 16 bytes long. The token only protects the keys; the caller checks
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol, override
 
 from msgspec import Struct
+lazy import trio  # PKCS #11 worker processes import this module, and start faster without trio.
 
 from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType, Operation
 from keycluster.node.hsm.token.masking import FIRST_MASKING_KEY, MaskingKeyId
-
-if TYPE_CHECKING:  # PKCS #11 worker processes import this module, and start faster without trio.
-    import trio
 
 KEY_NAME_BYTES: Final = 16
 NONCE_BYTES: Final = 12
@@ -90,6 +88,7 @@ class Use(Struct, frozen=True, array_like=True):
     """
     aad: bytes
 
+    @override
     def __repr__(self) -> str:
         return f"Use(key={self.key.hex()}, encrypts={self.encrypts}, {len(self.content)} bytes)"
 

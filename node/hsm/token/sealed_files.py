@@ -10,8 +10,8 @@ import msgspec
 from msgspec import Struct
 
 from keycluster.cluster.environment import Disk, Entropy
+from keycluster.node.common.seals.sealing import Seal, SealError, SealTag, open_bytes, seal_bytes
 from keycluster.node.hsm.token.interface import TokenFailed
-from keycluster.node.seals.sealing import Seal, SealError, SealTag, open_bytes, seal_bytes
 
 
 class SealedFiles:

@@ -59,8 +59,6 @@ from keycluster.node.hsm.token.recovery import load_recovery_key, wrap_each
 from keycluster.node.hsm.token.sealed_files import SealedFiles
 from keycluster.node.hsm.token.software_applications import SoftwareApplicationKeys, unwrap_with_any
 
-SECRET_BYTES: Final = 32
-"""Length of the token's secret, which takes the place of a PIN."""
 KEY_BYTES: Final = 32
 KEYS_MAX: Final = 100_000
 CACHED_KEYS_MAX: Final = 4_096

@@ -1,4 +1,4 @@
-"""Measures a guardrail's cost, a review of all accounts, and the effect of a large account's erasure on the others."""
+"""Measures a guardrail's cost, a review and an inventory of all accounts, and a large erasure's effect on others."""
 
 import json
 import os
@@ -14,8 +14,8 @@ import trio
 from keycluster import Credentials, KeyClient, SyncKeyClient, read_endpoints
 from keycluster.simulations.benchmarks.processes import region as single_node
 from tests.support.fake_time import FakeTime
-from tests.support.identity_machine import trust_policy
 from tests.support.region.dev_region import dev_region
+from tests.support.region.many_accounts import fill_second_company
 from tests.support.region.rate_comparison import ClosedLoop, compare
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
@@ -106,42 +106,34 @@ async def test_erasing_a_large_account_fails_no_other_call_and_causes_no_electio
         print(f"{name}: {len(taken):,} calls, p99 {taken[len(taken) * 99 // 100]:.3f} s, slowest {taken[-1]:.3f} s")
 
 
-async def fill_second_company(endpoints, accounts=1_000, keys=20):
-    """Each customer grants each of its keys to the platform's role."""
-    async with KeyClient(endpoints, timeout=120) as operator:
-        trust = trust_policy({"AWS": (await operator.sts.get_caller_identity()).account})
-        role = (await operator.iam.create_role(role_name="platform", assume_role_policy_document=trust)).role.arn
-        numbers = iter(range(accounts))
+def measured(region, *words):
+    """Returns a command's output, its seconds and its peak memory in MiB."""
+    command = [sys.executable, "-m", "keycluster", *words, "--endpoints", region.endpoints_file]
+    began = time.perf_counter()
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        printed = process.stdout.read().decode()
+        _, status, usage = os.wait4(process.pid, 0)
+    seconds, mib = time.perf_counter() - began, usage.ru_maxrss / 1_024
+    print(f"\n{' '.join(words[:3])}: {seconds:.0f} s, with {usage.ru_utime:.0f} s of CPU time and {mib:.0f} MiB")
+    assert status == 0
+    return printed, seconds, mib
 
-        async def add_key(customer):
-            key_id = (await customer.create_key()).key_metadata.key_id
-            await customer.create_grant(key_id=key_id, grantee_principal=role, operations=["Encrypt", "Decrypt"])
 
-        async def onboard():
-            for number in numbers:
-                new = await operator.create_account(name=f"customer-{number}")
-                root = replace(endpoints, credentials=Credentials(new.access_key_id, new.secret_access_key))
-                async with KeyClient(root, timeout=120) as customer, trio.open_nursery() as adding:
-                    for _ in range(keys):
-                        adding.start_soon(add_key, customer)
-
-        async with trio.open_nursery() as onboarding:
-            for _ in range(8):
-                onboarding.start_soon(onboard)
-    return role
+@pytest.mark.timeout(1_800)
+def test_the_inventory_of_a_thousand_accounts_takes_half_a_minute(tmp_path):
+    with dev_region(tmp_path / "region", "--nodes", "1") as region:
+        trio.run(fill_second_company, read_endpoints(region.endpoints_file))
+        printed, seconds, mib = measured(region, "key", "list", "--all-accounts", "--csv")
+    assert len(set(printed.splitlines())) == 1 + 20_000
+    assert seconds < 30
+    assert mib < 200
 
 
 @pytest.mark.timeout(1_800)
 def test_a_thousand_accounts_are_reviewed_in_five_minutes(tmp_path):
     with dev_region(tmp_path / "region", "--nodes", "1") as region:
-        role = trio.run(fill_second_company, read_endpoints(region.endpoints_file))
-        command = ["account", "review", "--all-accounts", "--trust", role, "--endpoints", region.endpoints_file]
-        began = time.perf_counter()
-        with subprocess.Popen([sys.executable, "-m", "keycluster", *command], stdout=subprocess.PIPE) as review:
-            printed = review.stdout.read().decode()
-            _, status, usage = os.wait4(review.pid, 0)
-        seconds, mib = time.perf_counter() - began, usage.ru_maxrss / 1_024
-    print(f"\n{printed.splitlines()[0]} in {seconds:.0f} s, with {usage.ru_utime:.0f} s of CPU time and {mib:.0f} MiB")
-    assert (status, "Shared keys: 0" in printed, "20,000 findings for trusted" in printed) == (0, True, True)
+        role, _ = trio.run(fill_second_company, read_endpoints(region.endpoints_file))
+        printed, seconds, mib = measured(region, "account", "review", "--all-accounts", "--trust", role)
+    assert ("Shared keys: 0" in printed, "20,000 findings for trusted" in printed) == (True, True)
     assert seconds <= 300
     assert mib < 300

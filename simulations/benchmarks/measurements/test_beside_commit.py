@@ -1,25 +1,20 @@
 """Measures the data plane at this checkout and at an earlier commit in turns, to show the effect of a change."""
 
 import os
-import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, chdir
+from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
 from statistics import median
-from unittest.mock import patch
 
 import pytest
 
 from keycluster import Credentials, SyncKeyClient, read_endpoints
 from keycluster.simulations.benchmarks.http_load import HttpLoad
 from keycluster.simulations.benchmarks.peer_requests import KmsRequests
-from keycluster.simulations.benchmarks.processes import Region, region
+from keycluster.simulations.benchmarks.processes import Region
 from keycluster.simulations.benchmarks.servers import kms_server
 from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, policy
 from tests.support.region.rate_comparison import ClosedLoop, compare
-from tests.support.released import COMMITS, released_python, unpack
 
 COMMIT = os.environ.get("KEYCLUSTER_BESIDE")
 pytestmark = pytest.mark.skipif(not COMMIT, reason="a measurement: KEYCLUSTER_BESIDE=COMMIT")
@@ -27,39 +22,27 @@ ROUNDS = int(os.environ.get("KEYCLUSTER_ROUNDS", "480"))
 RATE_MIN = 0.97
 
 
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Region]]:
-    """Starts two single-process nodes: one from the earlier commit (not compiled), and one from this checkout.
-
-    A release, such as 0.6.0, runs with its own Python and libraries.
-    """
-    folder: Path = tmp_path_factory.mktemp("beside")
-    with ExitStack() as stack:
-        with ExitStack() as starting:
-            if COMMIT in COMMITS:
-                starting.enter_context(patch.object(sys, "executable", str(released_python(COMMIT))))
-            else:
-                unpack(COMMIT, folder / "source")
-                starting.enter_context(chdir(folder / "source"))
-                starting.enter_context(patch.dict(os.environ, PYTHONPATH=str(folder / "source")))
-            earlier = stack.enter_context(region(folder / "earlier", nodes=1))
-        yield [earlier, stack.enter_context(region(folder / "today", nodes=1))]
+@pytest.fixture(scope="module", autouse=True)
+def rate_limit(nodes_beside: list[Region]) -> None:
+    """A limit makes each call dearer, so this checkout's node gets one that is never reached."""
+    with SyncKeyClient.from_endpoints(nodes_beside[1].endpoints_file) as client:
+        client.set_default_rate_limit(calls_per_second=1_000_000)
 
 
 @pytest.mark.timeout(120 + ROUNDS)
 @pytest.mark.parametrize("operation", ["Encrypt", "Decrypt", "GenerateDataKey"])
 @pytest.mark.parametrize(("api", "connections"), [("aws", 16), ("native", 64)])
-def test_the_rate_is_as_before(nodes: list[Region], operation: str, api: str, connections: int) -> None:
+def test_the_rate_is_as_before(nodes_beside: list[Region], operation: str, api: str, connections: int) -> None:
     with ExitStack() as stack:
-        loads = [ClosedLoop(node, operation, api, connections, stack) for node in nodes]
+        loads = [ClosedLoop(node, operation, api, connections, stack) for node in nodes_beside]
         ratios = compare(*loads, rounds=ROUNDS)
     print(f"\n{operation}, {api} API, against {COMMIT}: {ratios}")
     assert ratios.rate >= RATE_MIN
 
 
 @pytest.mark.timeout(120 + ROUNDS)
-def test_a_lone_write_is_no_slower(nodes: list[Region]) -> None:
-    servers = [(server, KmsRequests(server)) for server in (kms_server("node", node) for node in nodes)]
+def test_a_lone_write_is_no_slower(nodes_beside: list[Region]) -> None:
+    servers = [(server, KmsRequests(server)) for server in (kms_server("node", node) for node in nodes_beside)]
     for operation in ("CreateKey", "AssumeRole", "PutRolePolicy"):
         loads = [(server, HttpLoad(server.address, requests.of(operation).__next__)) for server, requests in servers]
         rounds = [[server.measure(load, 0.15) for server, load in loads] for _ in range(ROUNDS // 12)]
@@ -87,10 +70,11 @@ def chained_session(node: Region, name: str) -> Credentials:
 
 @pytest.mark.timeout(120 + ROUNDS)
 @pytest.mark.parametrize(("api", "connections"), [("aws", 16), ("native", 64)])
-def test_the_rate_of_a_session_is_as_before(nodes: list[Region], api: str, connections: int) -> None:
+def test_the_rate_of_a_session_is_as_before(nodes_beside: list[Region], api: str, connections: int) -> None:
     with ExitStack() as stack:
         loads = [
-            ClosedLoop(node, "Encrypt", api, connections, stack, caller=chained_session(node, api)) for node in nodes
+            ClosedLoop(node, "Encrypt", api, connections, stack, caller=chained_session(node, api))
+            for node in nodes_beside
         ]
         ratios = compare(*loads, rounds=ROUNDS)
     print(f"\nA session's Encrypt, {api} API, against {COMMIT}: {ratios}")

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from keycluster.node.consensus.disk_space import FLOOR_BYTES
+from keycluster.node.kms.upkeep.consensus.disk_space import FLOOR_BYTES
 from tests.support.paths import SUPPORT
 from tests.support.region.dev_region import DevRegion
 

@@ -33,10 +33,10 @@ GROWTH_MIB_MAX = 2.5
 
 NODE_WITH_DIVIDED_LIMITS = """
 import functools, runpy
-from keycluster.node.daemon import kms
+from keycluster.node.kms import daemon as kms
 from keycluster.cluster.authorisation import principals, stored_policies
 from keycluster.cluster.store import database, log, state
-from keycluster.node.operations.framework import authoriser, node_context
+from keycluster.node.kms.serving.framework import authoriser, node_context
 
 for module, names in (
     (database, "CACHE_KIB"),
@@ -57,19 +57,19 @@ runpy.run_module("keycluster", run_name="__main__")
 
 
 @contextmanager
-def caller_of_one_node(directory: Path, divisor: int, *options: str) -> Iterator[scenarios.Caller]:
+def caller_of_one_node(directory: Path, divisor: int, *options: str) -> Iterator[scenarios.SoakCaller]:
     program = ("-c", NODE_WITH_DIVIDED_LIMITS.format(divisor=divisor))
     region = DevRegion(directory, "--nodes", "1", *options, program=program)
     print(f"\nlimits / {divisor}")
     try:
         with SyncKeyClient.from_endpoints(region.start().endpoints_file, timeout=60) as client:
             client.register_issuer(url=URL, audiences=[AUDIENCE], keys=key_set(TokenIssuer()))
-            yield scenarios.Caller(region, partial(ask_native, client))
+            yield scenarios.SoakCaller(region, partial(ask_native, client))
     finally:
         region.stop()
 
 
-def late_growth_mib(caller: scenarios.Caller, region: str, *work: scenarios.Scenario) -> float:
+def late_growth_mib(caller: scenarios.SoakCaller, region: str, *work: scenarios.Scenario) -> float:
     """Prints the node's median resident memory in each part of the run, and returns its growth in the second half."""
     [node], rounds = caller.region.nodes(region), zip(*(run(caller) for run in work), strict=True)
     parts = [median(node.memory_bytes for _ in islice(rounds, ROUNDS // PARTS)) / 2**20 for _ in range(PARTS)]

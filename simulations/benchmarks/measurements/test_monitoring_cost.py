@@ -11,7 +11,7 @@ import trio
 
 from keycluster import KeyClient
 from keycluster.cli.dev.runner import DELIVER_SECONDS, DIGEST_SECONDS
-from keycluster.node.monitoring.listener import KEPT_S
+from keycluster.node.common.monitoring.listener import KEPT_S
 from keycluster.simulations.benchmarks.processes import processor_seconds
 from tests.support.region.dev_region import DevRegion, NodeEndpoint
 

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from keycluster.cluster.wire.frames import decode_failure, decode_replies
-from keycluster.node.api.overload import RECOVERY_SECONDS
+from keycluster.node.kms.serving.api.overload import RECOVERY_SECONDS
 from keycluster.simulations.benchmarks.light import Connection
 from keycluster.simulations.benchmarks.processes import Region, region
 from keycluster.simulations.benchmarks.ready_made import logged_in, native_unit

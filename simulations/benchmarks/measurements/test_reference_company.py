@@ -2,14 +2,17 @@
 
 The *reference company* has 10,000 keys, and makes 200 calls and one new role session a second in one account. A fifth
 of its keys and calls are in a custom key store. It has three nodes, two HSM nodes with automatic backups, and MinIO.
+
+It needs root, because a node and an HSM node each get a loop device.
 """
 
 import json
 import os
+import subprocess
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
@@ -51,6 +54,8 @@ TABLE_ROWS, DAY_S = 12, 86_400
 SESSION_REQUESTS_A_DAY_MAX = 30_000
 """A tenth of the requests that a segment for each session would cause."""
 
+type Disks = dict[str, Callable[[], int]]
+
 pytestmark = [
     pytest.mark.skipif(not SECONDS, reason="a measurement: COMPANY_SECONDS=3600"),
     pytest.mark.timeout(2 * SECONDS + 900),
@@ -62,6 +67,33 @@ def minio(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Minio]:
     with minio_server(tmp_path, *BUCKETS) as server:
         use_variables(monkeypatch, server.variables)
         yield server
+
+
+@contextmanager
+def own_disk(directory: Path) -> Iterator[Callable[[], int]]:
+    """Mounts an empty ext4 file system, and yields a function that returns the bytes written to its device.
+
+    Linux's counter for a process is over three times too high: it charges a whole large folio for each synced block.
+    """
+    directory.mkdir(parents=True)
+    image = directory.with_suffix(".ext4")
+    image.touch()
+    subprocess.run(["mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", image, "16G"], check=True)
+    subprocess.run(["mount", "-o", "loop", image, directory], check=True)
+    try:
+        (directory / "lost+found").rmdir()
+        device = directory.stat().st_dev
+        counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+        yield lambda: 512 * int(counters.read_text().split()[6])
+    finally:
+        subprocess.run(["umount", "--lazy", directory], check=True)
+        image.unlink()
+
+
+@pytest.fixture
+def disks(tmp_path: Path) -> Iterator[Disks]:
+    with own_disk(tmp_path / "region" / NODES[0]) as of_node, own_disk(tmp_path / "a") as of_hsm:
+        yield {NODES[0]: of_node, "hsm-a": of_hsm}
 
 
 class Company:
@@ -167,16 +199,15 @@ def _boto3_round_trip(kms: Any, key: str, context: dict[str, str]) -> None:
     kms.decrypt(CiphertextBlob=generated["CiphertextBlob"], EncryptionContext=context)
 
 
-def read_counters(minio: Minio, processes: dict[str, psutil.Process]) -> dict[str, float]:
+def read_counters(minio: Minio, disks: Disks, processes: dict[str, psutil.Process]) -> dict[str, float]:
     counters: dict[str, float] = {}
     for bucket in BUCKETS:
         sizes = minio.sizes(bucket)
         counters[f"{bucket}: requests"] = minio.requests(bucket)
         counters[f"{bucket}: objects"], counters[f"{bucket}: MB"] = len(sizes), sum(sizes.values()) / 1e6
-    for name, process in processes.items():  # Both counters include the helper processes that have exited.
-        counters[f"{name}: MB written"] = process.io_counters().write_bytes / 1e6
+    for name, process in processes.items():  # The counter includes the helper processes that have exited.
         counters[f"{name}: CPU seconds"] = sum(process.cpu_times()[:4])
-    return counters
+    return counters | {f"{name}: MB written": written() / 1e6 for name, written in disks.items()}
 
 
 async def print_memory(processes: dict[str, psutil.Process], outcomes: Counter[str]) -> None:
@@ -193,7 +224,7 @@ async def print_memory(processes: dict[str, psutil.Process], outcomes: Counter[s
         print(f"{minute:>7.0f}{outcomes['calls']:>9,}", *(f"{size / 2**20:>7.1f}" for size in sizes), flush=True)
 
 
-async def measure(company: Company, minio: Minio, hsms: dict[str, int]) -> dict[str, float]:
+async def measure(company: Company, minio: Minio, disks: Disks, hsms: dict[str, int]) -> dict[str, float]:
     """Runs the load, and returns each counter's growth a day. That leaves out the first quarter, as a warm-up."""
     pids = {name: company.region.pid(name) for name in NODES} | hsms
     processes = {name: psutil.Process(pid) for name, pid in pids.items()}
@@ -201,8 +232,8 @@ async def measure(company: Company, minio: Minio, hsms: dict[str, int]) -> dict[
         nursery.start_soon(company.run)
         nursery.start_soon(print_memory, processes, company.outcomes)
         await trio.sleep(SECONDS / 4)
-        before, began = read_counters(minio, processes), time.monotonic()
-    after, days = read_counters(minio, processes), (time.monotonic() - began) / DAY_S
+        before, began = read_counters(minio, disks, processes), time.monotonic()
+    after, days = read_counters(minio, disks, processes), (time.monotonic() - began) / DAY_S
     daily = {name: (after[name] - before[name]) / days for name in after}
     print(dict(company.outcomes), "\na day:", *(f"\n{name:<24}{value:>12,.0f}" for name, value in daily.items()))
     return daily
@@ -212,7 +243,7 @@ def new_region(directory: Path) -> ArchivedRegion:
     return ArchivedRegion(directory / "region", "s3://archive/kms", settings='[audit]\nobjects = "s3://trail/kms"\n')
 
 
-async def test_the_whole_load(tmp_path: Path, minio: Minio) -> None:
+async def test_the_whole_load(tmp_path: Path, minio: Minio, disks: Disks) -> None:
     (tmp_path / "passphrase").write_text("a long passphrase")
     with probed(has_small_caches=False) as probes, new_region(tmp_path) as region, ExitStack() as stack:
         company, site = Company(region), HsmSite(tmp_path, TokenKind.SOFTWARE, stack)
@@ -222,7 +253,7 @@ async def test_the_whole_load(tmp_path: Path, minio: Minio) -> None:
         await company.create_keys(HSM_SHARE, origin="AWS_CLOUDHSM", custom_key_store_id=store)
         site.run(f"backup new-key --shares 2/3 --shares-to shares {TENANT}")
         site.run(f"backup enable s3://hsm-backups/hsm {TENANT}")
-        await measure(company, minio, {f"hsm-{name}": process.pid for name, process in site.nodes.items()})
+        await measure(company, minio, disks, {f"hsm-{name}": process.pid for name, process in site.nodes.items()})
         for name, size in probes.ask("caches")[f"node.{region.pid(NODES[0])}"].items():
             print(f"{NODES[0]}, {name}: {size / 2**20:.1f} MiB")
         print(f"an HSM backup: {max(minio.sizes('hsm-backups').values()) / 1e6:.1f} MB")
@@ -231,10 +262,10 @@ async def test_the_whole_load(tmp_path: Path, minio: Minio) -> None:
     assert company.outcomes["calls"] >= 0.99 * SECONDS * CALLS_A_SESSION
 
 
-async def test_sessions_alone(tmp_path: Path, minio: Minio) -> None:
+async def test_sessions_alone(tmp_path: Path, minio: Minio, disks: Disks) -> None:
     with new_region(tmp_path) as region:
         company = Company(region)
         await company.found()
-        daily = await measure(company, minio, {})
+        daily = await measure(company, minio, disks, {})
     assert company.outcomes["sessions"] >= 0.99 * SECONDS
     assert 0 < daily["archive: requests"] <= SESSION_REQUESTS_A_DAY_MAX

@@ -16,8 +16,8 @@ from keycluster import KeyClient, errors
 from keycluster.cli.dev.runner import DELIVER_SECONDS, DIGEST_SECONDS
 from keycluster.cluster.state_machine.requests import DROPPED_PER_TICK, REMEMBERED_FREELY, REMEMBERED_NS
 from keycluster.cluster.types import SECOND
-from keycluster.node.multi_region.replicator import COMPARE_EVERY_S
-from keycluster.node.operations.maintenance import LOOK_EVERY_S
+from keycluster.node.kms.upkeep.maintenance import LOOK_EVERY_S
+from keycluster.node.kms.upkeep.multi_region.replicator import COMPARE_EVERY_S
 from keycluster.simulations.benchmarks.processes import processor_seconds
 from tests.support.region.dev_region import DevRegion, dev_region
 

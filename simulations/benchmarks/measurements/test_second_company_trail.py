@@ -22,10 +22,10 @@ import trio
 from keycluster import Credentials, KeyClient, read_endpoints
 from keycluster.client.errors import NodesUnreachable
 from keycluster.cluster.environment import Bucket
-from keycluster.node.audit.lookup_messages import MergeTask
-from keycluster.node.audit_tools.lookup.merge_process import merge
-from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop
-from keycluster.node.system.environment import open_bucket
+from keycluster.node.common.system.environment import open_bucket
+from keycluster.node.kms.audit.lookup_messages import MergeTask
+from keycluster.trail.lookup.merge_process import merge
+from keycluster.trail.reading.buckets import BucketSource, event_loop
 from tests.support.identity_machine import trust_policy
 from tests.support.integrations.minio import minio_server, use_variables
 from tests.support.policy_region import allow, policy
@@ -50,7 +50,7 @@ pytestmark = [
 ]
 
 
-class Region(ArchivedRegion):
+class SecondCompanyRegion(ArchivedRegion):
     def prepare(self, name):
         self.configure(name, az=f"room-{name}", processes=PROCESSES, settings=self._settings)
 
@@ -176,7 +176,7 @@ async def test_the_trail_of_the_second_company(tmp_path, monkeypatch):
     settings, peaks = '[audit]\nobjects = "s3://trail/kms"\n', Counter()
     with minio_server(tmp_path, "trail") as minio:
         use_variables(monkeypatch, minio.variables)
-        with Region(tmp_path / "region", None, settings=settings) as region:
+        with SecondCompanyRegion(tmp_path / "region", None, settings=settings) as region:
             await region.found()
             await region.grow(*NODES[1:])
             endpoints, began = read_endpoints(region.endpoints), time.monotonic()

@@ -20,8 +20,8 @@ from keycluster.cluster.wire.hsm_attributes import Extra
 from keycluster.cluster.wire.hsm_facts import SESSION_KEY_TOMBSTONE, FactKind
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
 from keycluster.hsm import Attributes, KeyType, Usage
-from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.state.session_tombstones import SWEEP_S
+from keycluster.officer.backup_client import fetch_backup
 from tests.support.node.hsm.applications import application_cluster
 from tests.support.node.hsm.custody import set_recovery_key
 from tests.support.virtual_time import run_in_virtual_time

@@ -30,7 +30,7 @@ import pytest
 import trio
 
 from keycluster import KeyClient, SyncKeyClient
-from keycluster.node.request_server import AUDIT_FOLDER
+from keycluster.node.kms.request_server import AUDIT_FOLDER
 from tests.support.region import soak_scenarios as scenarios
 from tests.support.region.dev_region import REGION, DevRegion
 from tests.support.region.done_work import LINKED
@@ -103,7 +103,7 @@ class Load:
         with suppress(Stopped):
             while True:
                 try:
-                    for _ in scenario(scenarios.Caller(self._region, ask)):
+                    for _ in scenario(scenarios.SoakCaller(self._region, ask)):
                         pass
                 except (*CALL_ERRORS, TimeoutError) as error:
                     self.failed.add(f"{error_code(error)} in {scenario.__name__}")

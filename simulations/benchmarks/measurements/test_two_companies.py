@@ -18,8 +18,8 @@ import psutil
 import pytest
 import trio
 
-from keycluster.node.audit.summaries.builder import DAY_S
-from keycluster.node.audit_tools.reading.lifecycles import Month
+from keycluster.node.kms.audit.summaries.builder import DAY_S
+from keycluster.trail.reading.lifecycles import Month
 from tests.support.integrations.minio import minio_server, use_variables
 from tests.support.region.archived_region import FIRST, ArchivedRegion
 from tests.support.region.company_trail import ACCOUNT, ALIAS, BUCKET, KEYS, REGION, Records, arn

@@ -16,13 +16,13 @@ import pytest
 import trio
 
 from keycluster.cluster.environment import Bucket
-from keycluster.node.audit.lookup_messages import MergeTask
-from keycluster.node.audit.summaries.builder import DAY_S
-from keycluster.node.audit.summaries.merge_schedule import DAY_HOURS, FINISHED_AFTER_S, INTERIM_HOURS
-from keycluster.node.audit_tools.lookup.merge_process import merge
-from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop
-from keycluster.node.system.environment import open_bucket
+from keycluster.node.common.system.environment import open_bucket
+from keycluster.node.kms.audit.lookup_messages import MergeTask
+from keycluster.node.kms.audit.summaries.builder import DAY_S
+from keycluster.node.kms.audit.summaries.merge_schedule import DAY_HOURS, FINISHED_AFTER_S, INTERIM_HOURS
 from keycluster.reports.recent_calls import COMMAND_SECONDS, recent_calls
+from keycluster.trail.lookup.merge_process import merge
+from keycluster.trail.reading.buckets import BucketSource, event_loop
 from tests.support.integrations.minio import minio_server, use_variables
 from tests.support.region.archived_region import FIRST, ArchivedRegion
 from tests.support.region.company_trail import (

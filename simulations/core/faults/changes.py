@@ -5,6 +5,7 @@ A request goes to every member that believes it is the leader, even a deposed on
 
 import random
 from dataclasses import dataclass
+from typing import override
 
 from keycluster.cluster.leases.successor import voters_heard_lately
 from keycluster.cluster.raft.errors import RaftError
@@ -27,6 +28,7 @@ class MemberChange:
     before: Membership
     target: Membership
 
+    @override
     def __str__(self) -> str:
         return f"{self.leader}: voters {' '.join(self.target.voters)} learners {' '.join(self.target.learners)}"
 

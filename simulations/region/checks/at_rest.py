@@ -8,8 +8,8 @@ from typing import Final
 import trio
 
 from keycluster.cluster.environment import LookupLimits
-from keycluster.node.audit.delivery import FILES_AT_ONCE
-from keycluster.node.processes.supervised import ServerState
+from keycluster.node.kms.audit.delivery import FILES_AT_ONCE
+from keycluster.node.kms.processes.supervised import ServerState
 from keycluster.simulations.region.environment.process import process_of
 from keycluster.simulations.region.node import SimNode
 

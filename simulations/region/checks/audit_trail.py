@@ -17,13 +17,13 @@ from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.state_machine.audit.journal import event_at, event_of
-from keycluster.node.audit.call_result import CallResult
-from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id
-from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
-from keycluster.node.audit.gate import Leave, Released, is_journaled
-from keycluster.node.audit.record import RequestOrigin
-from keycluster.node.audit.spool import Judged, RecordNotDurable
-from keycluster.node.request_server import RequestServer
+from keycluster.node.kms.audit.call_result import CallResult
+from keycluster.node.kms.audit.cloudtrail import CloudTrailWriter, event_id
+from keycluster.node.kms.audit.frames import Damage, parse_segment_name, read_segment
+from keycluster.node.kms.audit.gate import Leave, Released, is_journaled
+from keycluster.node.kms.audit.record import RequestOrigin
+from keycluster.node.kms.audit.spool import Judged, RecordNotDurable
+from keycluster.node.kms.request_server import RequestServer
 from keycluster.simulations.region.node import ExpectedExit, SimNode
 
 CHECKER: Final = "audit"
@@ -59,8 +59,10 @@ class AuditWatch:
 
             when_kept(judged, lingers=lingers)
 
-        def watched_note(answer: CallResult, caller: Caller, origin: RequestOrigin, request_id: str) -> bytes:
-            event = note(answer, caller, origin, request_id)
+        def watched_note(
+            answer: CallResult, caller: Caller, origin: RequestOrigin, request_id: str, time: int = 0
+        ) -> bytes:
+            event = note(answer, caller, origin, request_id, time)
             if event and is_journaled(answer):  # The journal or a record must have it, as for any applied write.
                 self._changes[_text(event)] = answer.operation
             else:

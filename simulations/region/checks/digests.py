@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from keycluster.cluster.environment import StoredObject
-from keycluster.node.audit.delivery import RETRY_LONGEST_S
+from keycluster.node.kms.audit.delivery import RETRY_LONGEST_S
 from keycluster.simulations.region.environment.objects import SILENT_S
 
 CHECKER: Final = "digests"

@@ -10,10 +10,10 @@ from keycluster.cluster.schema.commands import CommandMalformed, Outcome, decode
 from keycluster.cluster.schema.key_stores.records import AZS_MIN, ConnectionState, load_key_store
 from keycluster.cluster.schema.key_stores.stores import DisconnectCustomKeyStore
 from keycluster.cluster.types import LogIndex
-from keycluster.node.audit.call_result import CallResult
-from keycluster.node.audit.gate import Leave, Released
-from keycluster.node.audit.record import RequestOrigin
-from keycluster.node.request_server import RequestServer
+from keycluster.node.kms.audit.call_result import CallResult
+from keycluster.node.kms.audit.gate import Leave, Released
+from keycluster.node.kms.audit.record import RequestOrigin
+from keycluster.node.kms.request_server import RequestServer
 from keycluster.simulations.checkers.history import History
 from keycluster.simulations.region.node import SimNode
 

@@ -6,7 +6,7 @@ from typing import Final
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.standing import still_stands
 from keycluster.cluster.schema.records import StateReader
-from keycluster.node.request_server import RequestServer
+from keycluster.node.kms.request_server import RequestServer
 
 CHECKER: Final = "withdrawals"
 

@@ -13,7 +13,7 @@ from keycluster.cluster.schema.keys.records import KeyRecord, load_key
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.types import KeyId, NodeId
-from keycluster.node.seals.sealing import NodeSecrets
+from keycluster.node.common.seals.sealing import NodeSecrets
 from keycluster.simulations.checkers.secrets import Leak, SecretSearch, scalar_of
 from keycluster.simulations.region.node import SimNode
 

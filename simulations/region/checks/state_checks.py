@@ -27,11 +27,11 @@ from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberRole, load_members
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.node.consensus.state_applier import Touched
-from keycluster.node.processes.consensus_proxy import ConsensusProxy
-from keycluster.node.processes.shared_memory import SERVE_UNTIL
-from keycluster.node.request_server import RequestServer
-from keycluster.node.seals.sealing import NodeSecrets
+from keycluster.node.common.seals.sealing import NodeSecrets
+from keycluster.node.kms.processes.consensus_proxy import ConsensusProxy
+from keycluster.node.kms.processes.shared_memory import SERVE_UNTIL
+from keycluster.node.kms.request_server import RequestServer
+from keycluster.node.kms.upkeep.consensus.state_applier import Touched
 from keycluster.simulations import moments
 from keycluster.simulations.region.checks.accounts import look_at_accounts
 from keycluster.simulations.region.checks.audit_trail import AuditWatch
@@ -188,7 +188,7 @@ class StateChecks:
             if known != fact:
                 self.found(_ENTRIES, f"{node.name} applied {fact[:2]} at {entry.index}, another node {known[:2]}")
             self._look_at_digest(node, entry.index)
-        if any(table in (Table.ACCESS_KEYS, Table.REVOCATIONS) for table, _ in touched):
+        if any(table in (Table.ACCESS_KEYS, Table.REVOCATIONS, Table.TIME_CORRECTION) for table, _ in touched):
             for server in node.servers:
                 look_at_connections(server, server.context.view, self.found)
         if entries:

@@ -17,8 +17,8 @@ from keycluster.cluster.schema.commands import CommandMalformed, Outcome, decode
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.region.clock import CorrectTime
 from keycluster.cluster.types import LogIndex
-from keycluster.node.api.aws import request_id_of
-from keycluster.node.operations.registry import request_type
+from keycluster.node.kms.serving.api.aws import request_id_of
+from keycluster.node.kms.serving.registry import request_type
 from keycluster.simulations.checkers.history import NEVER, NOT_MADE, Call, History, OutcomeKind
 from keycluster.simulations.checkers.partitions import MAY_BE_MADE, is_refused_for_caller
 from keycluster.simulations.workload.aws_api_client import AwsApiClient

@@ -1,4 +1,4 @@
-"""Checks that a leader changes the voters only if the new ones can make progress (node/membership/actor.py).
+"""Checks that a leader changes the voters only if the new ones can make progress (node/kms/upkeep/membership/actor.py).
 
 A new configuration takes effect as soon as it is in the log. If most of its voters are unresponsive or far behind,
 nothing can commit until they are back, which may be never.

@@ -9,8 +9,8 @@ from typing import Final
 import trio
 
 from keycluster.cluster.environment import Environment, Parent, ProcessUsage
-from keycluster.node.processes.run import serve_for
-from keycluster.node.request_server import RequestServer
+from keycluster.node.kms.processes.run import serve_for
+from keycluster.node.kms.request_server import RequestServer
 from keycluster.simulations.region.environment.local_stream import LocalStream, local_pair
 from keycluster.simulations.region.environment.network import HostNetwork
 from keycluster.simulations.region.environment.process import Process

@@ -27,7 +27,7 @@ from contextlib import ExitStack, contextmanager
 from heapq import heappush
 from math import inf
 from pathlib import Path
-from typing import Any, NoReturn, Protocol
+from typing import Any, NoReturn, Protocol, override
 
 import trio
 from trio._core import _entry_queue, _io_epoll, _run
@@ -93,12 +93,15 @@ class VirtualClock(trio.abc.Clock):
         self.now_s = 0.0
         self.now_ns = 0
 
+    @override
     def start_clock(self) -> None:
         pass
 
+    @override
     def current_time(self) -> float:
         return self.now_s
 
+    @override
     def deadline_to_sleep_time(self, deadline: float) -> float:
         return 0.0 if deadline <= self.now_s else inf  # Never really sleeps: `Loop.step` advances the time.
 
@@ -299,7 +302,7 @@ def _require_known_trio() -> None:
 @contextmanager
 def patched(owner: Any, name: str, value: object) -> Iterator[None]:
     """Temporarily sets an attribute of a module or class."""
-    missing = object()
+    missing = sentinel("missing")
     old = vars(owner).get(name, missing)
     setattr(owner, name, value)
     try:
@@ -329,6 +332,7 @@ def _patches(loop: Loop, seed: int | str, leave_out: Collection[str]) -> Iterato
 class _Scheduler(random.Random):
     """The random generator for trio's scheduling, with a faster `shuffle` that costs nothing for a single task."""
 
+    @override
     def shuffle(self, x: MutableSequence[Any]) -> None:
         draw = self.random
         for last in range(len(x) - 1, 0, -1):
@@ -402,10 +406,12 @@ def _numbered_cancel_status() -> type:
     class NumberedCancelStatus(_run.CancelStatus):
         __slots__ = ("number",)
 
+        @override
         def __attrs_post_init__(self) -> None:
             self.number = next(numbers)
             super().__attrs_post_init__()
 
+        @override
         def __hash__(self) -> int:
             return self.number
 

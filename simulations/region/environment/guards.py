@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from trio import _threads
 
-PRODUCT = ("keycluster.node", "keycluster.cluster", "keycluster.client")
+PRODUCT = ("keycluster.node", "keycluster.trail", "keycluster.officer", "keycluster.cluster", "keycluster.client")
 
 PASSED_THROUGH = frozenset({"os", "random", "secrets", "uuid", "tempfile"})
 """Modules that call these functions on behalf of others. Their callers are checked instead."""

@@ -12,7 +12,7 @@ THREAD_S: Final = 0.02
 
 STAND_INS: Final[dict[str, Callable[[bytes], bytes]]] = {
     "keycluster.node.hsm.passwords": lambda question: sha256(question).digest(),
-    "keycluster.node.system.page_cache": lambda _path: b"",
+    "keycluster.node.common.system.page_cache": lambda _path: b"",
 }
 """Replacements for helpers. Argon2id would dominate the time of a run, and a simulated disk has no kernel cache."""
 

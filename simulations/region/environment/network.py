@@ -1,7 +1,7 @@
 """An in-memory `Network`. `SimNetwork.of(name)` returns the `Network` for the node or client of that name.
 
-Dialling, serving and their errors match node/system/network.py. Streams and links come from sim_stream.py and links.py.
-TLS costs a round trip and checks certificates (trust.py), but encrypts nothing, so `tap` sees plaintext.
+Dialling, serving and their errors match node/common/system/network.py. Streams and links come from sim_stream.py and
+links.py. TLS costs a round trip and checks certificates (trust.py), but encrypts nothing, so `tap` sees plaintext.
 
 The first name that serves at an address owns that address and its host: once n1 has served at `n1.test:7000`, it
 belongs to n1 even while n1 is down. As in the real network, a port without TLS needs a loopback host such as
@@ -35,8 +35,9 @@ from keycluster.cluster.environment import (
     present,
 )
 from keycluster.cluster.types import SECOND
-from keycluster.node.settings.addresses import join_address, split_address
-from keycluster.node.system.network import DIAL_SECONDS_MAX, PortStatistics
+from keycluster.node.common.settings.addresses import join_address, split_address
+from keycluster.node.common.system.acceptor import PortStatistics
+from keycluster.node.common.system.network import DIAL_SECONDS_MAX
 from keycluster.simulations.region.environment import trust
 from keycluster.simulations.region.environment.links import Links
 from keycluster.simulations.region.environment.pipes import Connection

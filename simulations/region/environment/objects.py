@@ -9,7 +9,7 @@ import random
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
-from typing import Final
+from typing import Final, override
 
 import trio
 
@@ -62,6 +62,7 @@ class SimObjectStore:
         self._random = random.Random(seed)
         self._hanging = trio.lowlevel.ParkingLot()
 
+    @override
     def __str__(self) -> str:
         return str(self._bucket)
 

@@ -7,7 +7,7 @@ Without bad link conditions, a send costs one entry in the wire's heap and no ta
 from collections import deque
 
 from keycluster.cluster.types import MILLISECOND, SECOND
-from keycluster.node.system.network import PEER_UNANSWERED_SECONDS
+from keycluster.node.common.system.network import PEER_UNANSWERED_SECONDS
 from keycluster.simulations.region.environment.links import RETRANSMISSION_NS, Effect, Link, Links
 from keycluster.simulations.region.environment.sim_stream import RESET_LOSES_CHANCE, SimStream
 
@@ -16,7 +16,7 @@ RETRANSMISSION_NS_MAX = 120 * SECOND
 
 UNANSWERED_NS = PEER_UNANSWERED_SECONDS * SECOND
 KEEPALIVE_INTERVAL_NS = 1 * SECOND
-"""The time after an unanswered keepalive probe at which an idle stream breaks, as in node/system/streams.py
+"""The time after an unanswered keepalive probe at which an idle stream breaks, as in node/common/system/streams.py
 (TCP_KEEPINTVL)."""
 
 PIECE_NS_MAX = 2 * MILLISECOND

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
-from typing import Any
+from typing import Any, override
 
 import outcome
 import trio
@@ -55,6 +55,7 @@ class Process:
         self._held: deque[trio.lowlevel.Task] | None = None
         self._at_step: list[tuple[int, int, Callable[[], object]]] = []
 
+    @override
     def __repr__(self) -> str:
         return f"Process({self.name})"
 
@@ -138,6 +139,7 @@ class _StepCounter(trio.abc.Instrument):
 
     table: _Table
 
+    @override
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         process = process_of(task)
         if process is not None and process in self.table.counted:

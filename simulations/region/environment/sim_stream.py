@@ -5,9 +5,9 @@ of the sent data, in order. If the sender closed gracefully and nothing broke, i
 EOF.
 
 A segment that doesn't get through is retransmitted after 200 ms, with exponential backoff, and later data waits behind
-it. Like a real stream between nodes (node/system/network.py), a stream breaks if the other side acknowledges nothing
-for two seconds. An idle one sends keepalive probes and breaks after three. Client streams never time out. An end that
-is closed, dead or broken responds to segments with a reset.
+it. Like a real stream between nodes (node/common/system/network.py), a stream breaks if the other side acknowledges
+nothing for two seconds. An idle one sends keepalive probes and breaks after three. Client streams never time out. An
+end that is closed, dead or broken responds to segments with a reset.
 """
 
 from collections import deque
@@ -24,7 +24,7 @@ UNREAD_BYTES_MAX = 512 * 1024
 """The combined size of both sides' socket buffers. The sender blocks once this much is unread."""
 
 READ_BYTES_MAX = 65_536
-"""The size of one socket read, as in node/system/streams.py."""
+"""The size of one socket read, as in node/common/system/streams.py."""
 
 RESET_LOSES_CHANCE = 0.5
 """Chance that a reset overtakes the data in flight."""

@@ -1,5 +1,5 @@
 """The certificate checks of a simulated TLS handshake. The certificates are real X.509 ones, issued by
-node/identity/pki.py.
+node/common/identity/pki.py.
 
 Results are cached per certificate and CA, since checking a chain costs 0.2 ms. Validity periods aren't checked: they
 last ten years, and the effect of wrong wall clocks on TLS isn't simulated.
@@ -13,7 +13,7 @@ from cryptography import x509
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.invariant import require
 from keycluster.cluster.types import SECOND, WallTime
-from keycluster.node.identity.pki import (
+from keycluster.node.common.identity.pki import (
     CertificateRefused,
     check_issued,
     is_issued_by,

@@ -18,7 +18,7 @@ import trio
 from keycluster.cluster.schema.records import Table, decode_record
 from keycluster.cluster.schema.requests import RequestRecord
 from keycluster.cluster.store.state import FILE_NAME, StateView
-from keycluster.node.storage.data_directory import STATE_FOLDER
+from keycluster.node.kms.upkeep.data_directory import STATE_FOLDER
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.faults.loss_faults import bit_rot, calm, can_be_spared, until_clear
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike

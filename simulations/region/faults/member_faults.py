@@ -13,7 +13,7 @@ import trio
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.membership.joining import JoinFailed
+from keycluster.node.kms.upkeep.membership.joining import JoinFailed
 from keycluster.simulations.checkers.key_model import NOT_FOUND
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.faults.nemesis import LEADER_CHANCE, Nemesis, Strike

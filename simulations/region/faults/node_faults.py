@@ -6,8 +6,8 @@ from functools import partial
 
 from keycluster.cluster.cluster_time import OBSERVATION_NS_MAX
 from keycluster.cluster.types import SECOND, LogIndex
-from keycluster.node.consensus.raft_driver import LogRetention
-from keycluster.node.membership.release import THIS_RELEASE
+from keycluster.node.kms.upkeep.consensus.raft_driver import LogRetention
+from keycluster.node.kms.upkeep.membership.release import THIS_RELEASE
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.environment.clock import DRIFT_PPM_MAX
 from keycluster.simulations.region.faults.nemesis import Nemesis, Strike, names

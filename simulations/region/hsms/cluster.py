@@ -21,16 +21,16 @@ from keycluster.cluster.wire import hsm_clusters
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_officer import SetPassword
+from keycluster.node.common.hsm_protocol.link_client import HsmMember, LinkLost
+from keycluster.node.common.identity.pki import to_pem
+from keycluster.node.common.settings.listeners import ListenerConfig
+from keycluster.node.common.settings.seals import SealConfig, SealKind
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
-from keycluster.node.hsm.officer import Officer, OfficerFailed
-from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.tenant import certify, new_tenant
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.hsm_protocol.link_client import HsmMember, LinkLost
-from keycluster.node.identity.pki import to_pem
-from keycluster.node.key_stores.member_link import PAUSE_S_MAX, LinkState
-from keycluster.node.settings.listeners import ListenerConfig
-from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.node.kms.serving.key_stores.member_link import PAUSE_S_MAX, LinkState
+from keycluster.officer import Officer, OfficerFailed
+from keycluster.officer.ceremony import found_cluster, join_cluster
 from keycluster.simulations.region.hsms.machine import SimHsm
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.workload.step_context import StepContext

@@ -6,7 +6,7 @@ the process is killed. No fault here excuses the node exiting by itself, so that
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 import trio
 from cryptography.hazmat.primitives.keywrap import aes_key_unwrap
@@ -15,15 +15,15 @@ from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_facts import FactKind, KeyFact
-from keycluster.node.concurrency.actors import describe
+from keycluster.node.common.concurrency.actors import describe
+from keycluster.node.common.hsm_protocol.facts import content_of
+from keycluster.node.common.seals.source import open_seal
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 from keycluster.node.hsm.state.secrets import LOCK_NAME, RECORDS_FOLDER, open_hsm_secrets
 from keycluster.node.hsm.token.masking import Purpose
 from keycluster.node.hsm.token.software import SoftwareToken
-from keycluster.node.hsm_protocol.facts import content_of
-from keycluster.node.seals.source import open_seal
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.checks.state_checks import StateChecks
 from keycluster.simulations.region.environment.clock import SimClock
@@ -42,6 +42,7 @@ class WatchedFacts(RecordStore):
 
     written: Callable[[StoreUpdate], None]
 
+    @override
     def write(self, change: StoreUpdate) -> None:
         super().write(change)
         self.written(change)

@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from keycluster.client.envelope import streams
-from keycluster.client.envelope.data_keys import DataKeyCache, DataKeyCacheLimits
+from keycluster.client.envelope.data_keys import DataKey, DataKeyCache, DataKeyCacheLimits
 from keycluster.client.envelope.format import Suite, decode_header
 from keycluster.client.errors import EnvelopeError, InvalidCiphertextException, NotFoundException
 from keycluster.cluster.wire.operations import GenerateDataKeyResponse
@@ -365,5 +365,81 @@ def test_concurrent_misses_share_an_error_but_not_a_cancellation(run, clock):
             keys.ready.set()
         assert keys.asked == 2
         assert await keys.requests_of(refused, 5) == 1
+
+    run(body)
+
+
+ACME, OTHER = "arn:aws:kms:us-east-1:111111111111:", "arn:aws:kms:us-east-1:222222222222:"
+
+
+def data_key_of(arn, ready=None):
+    async def ask():
+        if ready is not None:
+            await ready.wait()
+        return DataKey(b"k" * 32, b"", arn, {}, None)
+
+    return ask
+
+
+async def to_encrypt(cache, ask, named):
+    return await cache.to_encrypt(ask, key_id=named, context={}, suite=Suite.UNSIGNED, plaintext_bytes=1)
+
+
+@pytest.mark.parametrize(
+    ("evicted", "count"),
+    [
+        ("mrk-a", 3),
+        (f"{ACME}key/mrk-a", 3),
+        (f"{ACME}alias/data", 3),
+        (f"{OTHER}alias/data", 1),
+        ("alias/data", 4),
+        ("alias/unknown", 0),
+        ("b", 1),
+    ],
+)
+def test_an_eviction_finds_a_key_under_all_its_names(run, clock, evicted, count):
+    async def body():
+        cache = cache_of(clock)
+        for named, arn in (
+            ("alias/data", f"{ACME}key/mrk-a"),
+            ("mrk-a", f"{ACME}key/mrk-a"),
+            ("alias/failed-over", f"{ACME}key/mrk-a".replace("east", "west")),
+            (f"{OTHER}alias/data", f"{OTHER}key/b"),
+        ):
+            await to_encrypt(cache, data_key_of(arn), named)
+        secrets = [entry.secret for entry in cache._entries.values()]
+        assert cache.evict(evicted) == count
+        assert (len(cache._entries), secrets.count(bytes(32))) == (4 - count, count)
+
+    run(body)
+
+
+@pytest.mark.parametrize(("named", "is_cached"), [("a", False), ("alias/data", False), ("b", True)])
+def test_a_data_key_that_is_in_flight_during_its_eviction_is_not_cached(run, clock, named, is_cached):
+    async def body():
+        cache, ready = cache_of(clock), anyio.Event()
+        async with anyio.create_task_group() as group:
+            group.start_soon(to_encrypt, cache, data_key_of(f"{ACME}key/{'b' if is_cached else 'a'}", ready), named)
+            await anyio.wait_all_tasks_blocked()
+            cache.evict(f"{ACME}key/a")
+            ready.set()
+        assert bool(cache._entries) is is_cached
+
+    run(body)
+
+
+def test_a_call_after_an_eviction_shares_no_earlier_request(run, clock):
+    async def body():
+        keys, cache = SlowKeys(), cache_of(clock, for_decryption=True)
+        keys.ready.set()
+        message = await encrypt(keys, cache)
+        keys.ready, keys.asked = anyio.Event(), 0
+        async with anyio.create_task_group() as group:
+            for asked in (1, 2):
+                group.start_soon(decrypt, keys, cache, message)
+                await until(lambda asked=asked: keys.asked == asked)
+                cache.evict(keys.arn)
+            keys.ready.set()
+        assert not cache._entries
 
     run(body)

@@ -3,6 +3,7 @@
 import hashlib
 import subprocess
 import sys
+import threading
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -28,6 +29,21 @@ def test_portions_are_hashed_in_order(sizes):
     for portion in portions:
         made.update(portion)
     assert made.digest() == hashlib.sha384(b"".join(portions)).digest()
+
+
+def hash_threads():
+    return {thread for thread in threading.enumerate() if thread.name == "keycluster-hash"}
+
+
+def test_the_thread_of_a_stalled_message_ends_and_another_takes_over():
+    made, portion = MessageHash(), bytes(PARALLEL_BYTES_MIN)
+    made.update(portion)
+    for thread in hash_threads():
+        thread.join(60)
+    assert hash_threads() == set()
+    made.update(portion)
+    assert made.digest() == hashlib.sha384(2 * portion).digest()
+    assert hash_threads() == set()
 
 
 def test_a_large_message_is_hashed_at_exit():

@@ -388,3 +388,17 @@ def test_last_frame_waits_for_the_signature(portion: int) -> None:
         read(cut(bytes(forged), [portion]), written)
     assert b"".join(written) == (b"x" * 32 if portion < len(message) else b"")
     assert read(cut(message, [portion])) == b"x" * 40
+
+
+def test_a_wrong_signature_is_not_forgotten() -> None:
+    """A caller that ignores the error gets neither the last frame nor a complete message."""
+    message = make(b"x" * 40, Suite.SIGNED)
+    reader = HeaderReader()
+    reader.feed(message[:-1])
+    body = reader.unlock(DATA_KEY)
+    assert body.feed(b"") == b"x" * 32
+    with pytest.raises(EnvelopeError, match="signature doesn't verify"):
+        body.feed(bytes([message[-1] ^ 1]))
+    assert body.feed(b"") == b""
+    with pytest.raises(EnvelopeError):
+        body.finish()

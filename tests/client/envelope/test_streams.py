@@ -321,6 +321,19 @@ def test_loop_runs_on_while_a_file_is_encrypted(run: Run, keys: LocalKeys) -> No
     run(body)
 
 
+def test_a_source_that_always_has_data_can_be_cancelled(run: Run, keys: LocalKeys) -> None:
+    class Endless:
+        def read(self, count: int) -> bytes:
+            return bytes(count)
+
+    async def body() -> None:
+        with Path(os.devnull).open("wb") as sink, anyio.CancelScope() as scope:  # noqa: ASYNC230
+            await streams.encrypt_stream(keys, Endless(), sink, key_id=keys.arn, progress=lambda _: scope.cancel())
+        assert scope.cancelled_caught
+
+    run(body)
+
+
 @pytest.mark.slow
 def test_memory_stays_flat_with_large_files(run: Run, keys: LocalKeys) -> None:
     """A file of 32 MiB needs only a few chunks of memory, in both directions."""

@@ -10,9 +10,9 @@ from keycluster.cluster.wire.hsm import HsmCode, Spread
 from keycluster.cluster.wire.hsm_applications import Attributes, SetCryptoUser
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import RevokeCertificate
-from keycluster.node.hsm.officer.ceremony import renew_member
+from keycluster.node.common.settings.listeners import ListenerConfig
 from keycluster.node.hsm.state.certificates import ClientCertificate
-from keycluster.node.settings.listeners import ListenerConfig
+from keycluster.officer.ceremony import renew_member
 from tests.support.node.cheap_argon2 import use_cheap_argon2
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
 from tests.support.ports import free_address

@@ -8,7 +8,7 @@ from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from keycluster.cluster.schema.iam.issuers import IssuerKey, RegisterIssuer
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire import operations as wire
-from keycluster.cluster.wire.errors import MalformedPolicyDocumentException, ValidationException
+from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 from tests.support.identity_machine import web_trust_policy
 from tests.support.policy_region import ROOT, PolicyRegion, allow, deny, policy
 from tests.support.token_issuer import AUDIENCE, URL
@@ -101,16 +101,6 @@ def test_a_simulation_of_a_role_takes_the_claims_as_conditions():
             principal="role/pods", action_name="kms:Encrypt", resource=key, conditions=given
         )
         assert (region.ask(asked).message is None) is is_allowed
-
-
-def test_a_simulation_takes_no_claims_before_sessions_have_them():
-    region = PolicyRegion(version=3)
-    given = (access.ConditionKeyValues(name=f"{HOST}:sub", values=("api",)),)
-    asked = access.SimulateAccessRequest(
-        principal=ROOT, action_name="kms:Encrypt", resource=region.key(), conditions=given
-    )
-    with pytest.raises(ValidationException, match="from region version 4"):
-        region.ask(asked)
 
 
 @pytest.mark.parametrize(("service", "is_allowed"), [("ec2.amazonaws.com", True), ("lambda.amazonaws.com", False)])

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.consensus.peer_messages import (
     ApplyVote,
+    CallCounts,
     DigestQuery,
     DigestReply,
     DomainKeysAnswer,
@@ -57,6 +58,7 @@ from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.types import LogIndex, NodeId, Term
 
 MEMBERSHIP = encode_membership_entry(Membership((NodeId("a"), NodeId("b"))))
+counts = st.integers(0, 2**32)
 numbers: Any = st.integers(0, NUMBER_MAX)
 nodes: Any = st.text(min_size=1, max_size=128).map(NodeId)
 node_tuples = st.lists(nodes, max_size=4, unique=True).map(lambda ids: tuple(sorted(ids)))
@@ -112,6 +114,13 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
         st.lists(st.builds(Introduced, nodes, st.binary(max_size=50), st.text(max_size=9)), max_size=5).map(tuple),
     ),
     RoomLeft: st.builds(RoomLeft, numbers),
+    CallCounts: st.builds(
+        CallCounts,
+        counts,
+        st.integers(1, 2**32),
+        st.dictionaries(st.text(max_size=12), st.tuples(counts, counts), max_size=3),
+        st.dictionaries(st.text(max_size=12), counts, max_size=3),
+    ),
     DomainKeysAsk: st.builds(DomainKeysAsk, st.lists(numbers, max_size=4).map(tuple), st.binary(max_size=50)),
     DomainKeysAnswer: st.builds(
         DomainKeysAnswer, st.lists(st.tuples(st.integers(1, 2**32 - 1), st.binary(max_size=50)), max_size=4).map(tuple)
@@ -160,10 +169,11 @@ def test_cut_or_lengthened_message_is_malformed(message: PeerMessage, data: st.D
 
 @given(messages, st.data())
 def test_field_of_a_wrong_type_is_malformed(message: PeerMessage, data: st.DataObject) -> None:
-    """A map in any field's place is refused, and so is one field too many or one too few."""
+    """A map of maps in any field's place is refused, and so is one field too many or one too few."""
     fields = msgpack.unpackb(encode_peer_message(message))
     place = data.draw(st.integers(0, len(fields) - 1))
-    for changed in ([*fields[:place], {}, *fields[place + 1 :]], [*fields, 0], fields[:2] if len(fields) > 3 else []):
+    with_map = [*fields[:place], {"a": {}}, *fields[place + 1 :]]
+    for changed in (with_map, [*fields, 0], fields[:2] if len(fields) > 3 else []):
         with pytest.raises(PeerMessageMalformed):
             decode_peer_message(msgpack.packb(changed))
 
@@ -188,7 +198,7 @@ def test_flipped_bytes_are_malformed_or_a_message(message: PeerMessage, data: st
         changed = decode_peer_message(encoded)
     except PeerMessageMalformed:
         return
-    without_term = Forward | ForwardReply | Introduction | RoomLeft | DomainKeysAsk | DomainKeysAnswer
+    without_term = Forward | ForwardReply | Introduction | RoomLeft | DomainKeysAsk | DomainKeysAnswer | CallCounts
     assert isinstance(changed, without_term | DigestQuery | DigestReply) or 0 <= changed.term < 2**63
 
 

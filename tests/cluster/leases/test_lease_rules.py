@@ -118,7 +118,7 @@ def answers_that_take_long() -> None:
     world.cut_off(slow)
     propose(world, leader)
     world.run_for(2 * SECOND)
-    require(world.settled_at[-1][1] == replica_of(leader).applied_index, "the change was never settled")
+    require(world.contract.settled_at[-1][1] == replica_of(leader).applied_index, "the change was never settled")
 
 
 def leader_stopped_between_clock_and_answer() -> None:

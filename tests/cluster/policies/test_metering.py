@@ -50,6 +50,11 @@ def test_a_decision_costs_the_same_steps_whether_or_not_its_rules_are_cached():
 
 def test_no_module_matches_patterns_in_its_own_way_or_has_an_optional_meter():
     bypass = re.compile(r"fnmatch|\._predicate|meter: Meter( \| None)? =|Meter\(UNLIMITED\)")
-    directories = ("cluster/policies", "cluster/authorisation", "cluster/state_machine", "node/policy_narrowing")
-    sources = (path for name in (*directories, "node/operations") for path in (TESTS.parent / name).rglob("*.py"))
+    directories = (
+        "cluster/policies",
+        "cluster/authorisation",
+        "cluster/state_machine",
+        "node/kms/serving/policy_narrowing",
+    )
+    sources = (path for name in (*directories, "node/kms/serving") for path in (TESTS.parent / name).rglob("*.py"))
     assert {path.name for path in sources if bypass.search(path.read_text())} == {"patterns.py", "budget.py"}

@@ -175,7 +175,8 @@ def test_the_catalogue_has_every_key_of_awss_documentation() -> None:
     assert {key.name for key in KEYS.values() if key.name.startswith("kms:")} == {
         f"kms:{name}" for name in documented.split()
     }
-    assert all(bool(key.answer) == (key.source is Source.QUESTION) for key in KEYS.values())
+    unusual = {key.name for key in KEYS.values() if bool(key.answer) != (key.source is Source.QUESTION)}
+    assert unusual == {"aws:SourceAccount", "aws:SourceArn"}  # They are absent except in a certificate's login.
 
 
 @pytest.mark.parametrize(

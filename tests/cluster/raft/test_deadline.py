@@ -16,8 +16,8 @@ from keycluster.cluster.raft.messages import AppendEntries, Membership, Message,
 from keycluster.cluster.raft.ready import ReadFailed, Ready
 from keycluster.cluster.types import MILLISECOND, SECOND, Instant, LogIndex, NodeId
 from tests.support.cluster.raft import harness, simulated
-from tests.support.cluster.raft.harness import Region, membership
-from tests.support.cluster.raft.simulated import Faults, SimulatedRegion
+from tests.support.cluster.raft.harness import RaftGroup, membership
+from tests.support.cluster.raft.simulated import FaultRates, SimulatedRegion
 
 
 class TwinCore(RaftCore):
@@ -118,10 +118,10 @@ def _twins(monkeypatch: pytest.MonkeyPatch) -> None:
 NODES = tuple(map(NodeId, "abcde"))
 FAULTS = st.sampled_from(
     (
-        Faults(),
-        Faults(loss=0.3),
-        Faults(delay_max_ns=90 * MILLISECOND, repeat=0.2),
-        Faults(write_max_ns=400 * MILLISECOND),
+        FaultRates(),
+        FaultRates(loss=0.3),
+        FaultRates(delay_max_ns=90 * MILLISECOND, repeat=0.2),
+        FaultRates(write_max_ns=400 * MILLISECOND),
     )
 )
 ACTIONS = st.sampled_from(
@@ -167,7 +167,7 @@ def act(region: SimulatedRegion, action: str, node: NodeId, other: NodeId) -> No
     ),
 )
 def test_deadlines_alone_do(
-    seed: int, size: int, faults: Faults, actions: list[tuple[str, NodeId, NodeId, int]]
+    seed: int, size: int, faults: FaultRates, actions: list[tuple[str, NodeId, NodeId, int]]
 ) -> None:
     """Same outputs at the same instants, whatever goes wrong meanwhile, from a small part of the ticks."""
     region = SimulatedRegion(NODES[:size], seed=seed)
@@ -184,9 +184,9 @@ def test_deadlines_alone_do(
     assert TwinCore.twin_ticks < TwinCore.ticks / 5
 
 
-def led_region(voters: str = "abc") -> Region:
+def led_region(voters: str = "abc") -> RaftGroup:
     """Returns an idle region led by "a"."""
-    region = Region(voters)
+    region = RaftGroup(voters)
     region.elect("a")
     region.settle()
     return region
@@ -240,7 +240,7 @@ def test_read_that_nobody_answers_fails_at_the_deadline() -> None:
         region.deliver()
     assert region["b"].reads == [ReadFailed(1)]
 
-    region = Region("abc")
+    region = RaftGroup("abc")
     while not region["a"].core.is_leader:
         region.tick(1, only="a")
         region.deliver()
@@ -260,7 +260,7 @@ def heartbeat(leader: RaftCore) -> AppendEntries:
 
 def test_member_without_a_region_waits_for_its_time_out_only() -> None:
     """A learner that hears nobody doesn't keep its driver busy."""
-    region = Region("abc", learners=["d"])
+    region = RaftGroup("abc", learners=["d"])
     core = region["d"].core
     for _ in range(20):
         assert core.deadline is not None

@@ -17,7 +17,7 @@ from keycluster.cluster.raft.messages import (
 )
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
-from tests.support.cluster.raft.harness import Region, SimMember, small
+from tests.support.cluster.raft.harness import RaftGroup, SimMember, small
 from tests.support.cluster.raft.players import (
     E_MS,
     A,
@@ -89,7 +89,7 @@ def test_3_4_time_out_random_between_e_and_2e() -> None:
     """Timeouts are spread between E and 2E, so that split votes are rare."""
     due = []
     for seed in range(200):
-        region = Region(seed=seed)
+        region = RaftGroup(seed=seed)
         due.append((region["a"].core._member.election_due - region.time) // MILLISECOND)
     assert E_MS <= min(due) < E_MS * 1.1
     assert E_MS * 1.9 < max(due) < 2 * E_MS
@@ -180,7 +180,7 @@ def test_3_4_leader_announces_itself_at_once_and_beats() -> None:
 
 def test_3_5_entries_get_the_leaders_term_and_next_indices() -> None:
     """They are appended in order and sent to everybody."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     assert a.propose(b"x", b"y") == 2
     assert [(e.index, e.term) for e in a.log_entries()] == [(1, 1), (2, 1), (3, 1)]
@@ -190,7 +190,7 @@ def test_3_5_entries_get_the_leaders_term_and_next_indices() -> None:
 
 def test_3_5_committed_by_a_majority_and_then_told() -> None:
     """The leader applies once a majority has the entry; followers learn of it by the commit index."""
-    region = Region(tuple("abcde"))
+    region = RaftGroup(tuple("abcde"))
     a = region.elect("a")
     region.cut = {NodeId("d"), NodeId("e"), C}
     index = a.propose(b"x")
@@ -244,7 +244,7 @@ def test_3_5_commit_covers_only_what_was_verified() -> None:
 
 def test_3_5_backs_off_by_terms() -> None:
     """The hint skips all entries of conflicting terms, so one reply per term is enough."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     region.cut = {A}
     a.propose(*[b"lost"] * 50)
@@ -280,7 +280,7 @@ def test_3_5_leader_append_only() -> None:
 def test_3_5_log_matching() -> None:
     """Log Matching: logs that agree at one index and term agree up to there, after elections and losses."""
     for seed in range(10):
-        region = Region(tuple("abcde"), seed=seed)
+        region = RaftGroup(tuple("abcde"), seed=seed)
         chance = random.Random(seed)
         for step in range(200):
             region.tick(20)
@@ -357,7 +357,7 @@ def test_3_6_2_old_terms_entries_are_not_counted() -> None:
 def test_3_6_3_leader_completeness() -> None:
     """Leader Completeness: every elected leader has all committed entries, after the loss of any minority."""
     for seed in range(20):
-        region = Region(tuple("abcde"), seed=seed)
+        region = RaftGroup(tuple("abcde"), seed=seed)
         chance = random.Random(seed)
         region.run(1500)
         committed: list[Entry] = []
@@ -380,7 +380,7 @@ def test_3_6_3_leader_completeness() -> None:
 
 def test_3_6_3_state_machine_safety() -> None:
     """State Machine Safety: all members apply the same entry at each index, and applied entries never change."""
-    region = Region(config=small())
+    region = RaftGroup(config=small())
     applied: dict[int, Entry] = {}
 
     def check(_: SimMember, ready: object) -> None:
@@ -417,7 +417,7 @@ def test_3_7_messages_may_come_twice() -> None:
 
 def test_3_7_leader_repeats_until_the_follower_is_back() -> None:
     """A crashed follower receives the entries that it missed."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     region["c"].crash()
     a.propose(b"x", b"y")
@@ -510,7 +510,7 @@ def test_3_8_leaders_own_copy_counts_once_durable() -> None:
 
 def test_3_8_commit_index_is_found_again() -> None:
     """It isn't stored: a restarted region finds it by the first entry of a new leader."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     a.propose(b"x")
     region.settle()
@@ -534,7 +534,7 @@ def test_3_9_time_outs_must_leave_room_for_heartbeats() -> None:
 def test_3_9_new_leader_soon_after_a_crash() -> None:
     """Elections usually take just over 2E at most. The slowest of 30 takes less than 4E."""
     for seed in range(30):
-        region = Region(tuple("abcde"), seed=seed)
+        region = RaftGroup(tuple("abcde"), seed=seed)
         region.run(2000)
         leader = region.leader
         assert leader is not None

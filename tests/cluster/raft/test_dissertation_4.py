@@ -17,7 +17,7 @@ from keycluster.cluster.raft.messages import (
 )
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
-from tests.support.cluster.raft.harness import Region, SimMember, membership
+from tests.support.cluster.raft.harness import RaftGroup, SimMember, membership
 from tests.support.cluster.raft.players import (
     E_MS,
     A,
@@ -40,15 +40,15 @@ def membership_entry(index: int, term: int, members: Membership) -> Entry:
     return Entry(Term(term), LogIndex(index), EntryKind.MEMBERSHIP, encode_membership_entry(members))
 
 
-def led_region(*, new: str = "d", learners: str = "") -> tuple[Region, SimMember]:
+def led_region(*, new: str = "d", learners: str = "") -> tuple[RaftGroup, SimMember]:
     """a leads a, b, c; the others wait with empty logs."""
-    region = Region(learners=tuple(learners))
+    region = RaftGroup(learners=tuple(learners))
     for node in new:
         region.add(node)
     return region, region.elect("a")
 
 
-def change_and_leave(region: Region, leader: SimMember, target: Membership) -> None:
+def change_and_leave(region: RaftGroup, leader: SimMember, target: Membership) -> None:
     leader.change(target)
     region.settle()
     leader.leave_joint()
@@ -170,7 +170,7 @@ def test_4_2_1_learner_neither_campaigns_nor_is_asked() -> None:
 
 def test_4_2_1_learner_asked_votes() -> None:
     """It may have become a voter without knowing it yet."""
-    region = Region(learners=("d",))
+    region = RaftGroup(learners=("d",))
     past_stickiness(region)
     region["d"].receive(A, vote_request(1))
     region["d"].work()
@@ -205,7 +205,7 @@ def test_4_2_2_removed_leader_leads_until_that_is_committed() -> None:
 def test_4_2_2_a_server_that_is_taken_out_campaigns_until_that_is_committed() -> None:
     """It may be the only server with the entry, so the others, with shorter logs, can't win against it. Without this
     rule, removing one of two servers could stall the region permanently."""
-    region = Region(("a", "b"))
+    region = RaftGroup(("a", "b"))
     a = region.elect("a")
     a.change(membership("b"))
     region.settle()
@@ -327,7 +327,7 @@ def test_4_2_3_l7_only_voter_waits_until_its_membership_is_committed() -> None:
 
 
 def test_4_2_3_leader_with_a_quorum_ignores_candidates() -> None:
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     region.run(100)
     a.receive(C, vote_request(7, (99, 6)))
@@ -484,7 +484,7 @@ def test_4_3_change_refused(current: Membership, target: Membership, reason: str
 
 def test_4_4_a_region_grows_from_one() -> None:
     """The first server is a membership of its own; the others are added by changes."""
-    region = Region(("a",))
+    region = RaftGroup(("a",))
     a = region["a"]
     region.run(20)
     assert a.core.role is Role.LEADER
@@ -516,7 +516,7 @@ def test_4_4_joiner_without_a_membership_learns_it() -> None:
 
 def test_4_4_only_voter_paused_leads_on() -> None:
     """Nobody else can have led meanwhile: no new term after a pause of the machine."""
-    region = Region(("a",))
+    region = RaftGroup(("a",))
     region.run(20)
     region.time += 60 * 10**9
     region.run(20)

@@ -7,7 +7,7 @@ from keycluster.cluster.raft.messages import AppendEntries, AppendReply, ReadInd
 from keycluster.cluster.raft.ready import ReadFailed, ReadState
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
-from tests.support.cluster.raft.harness import Region, small
+from tests.support.cluster.raft.harness import RaftGroup, small
 from tests.support.cluster.raft.players import E_MS, A, B, C, alone, append, make_leader, role_of, said
 
 
@@ -32,7 +32,7 @@ def test_6_2_followers_name_the_leader() -> None:
 
 def test_6_2_leader_without_a_majority_steps_down() -> None:
     """Otherwise clients would wait on it indefinitely (CheckQuorum)."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     region.cut = {A}
     region.run(2 * E_MS - 20, only="a")
@@ -44,7 +44,7 @@ def test_6_2_leader_without_a_majority_steps_down() -> None:
 
 def test_6_2_followers_forget_a_silent_leader() -> None:
     """Otherwise a client could be redirected in circles."""
-    region = Region()
+    region = RaftGroup()
     region.elect("a")
     region["a"].crash()
     region.cut = {B}
@@ -57,7 +57,7 @@ def test_6_2_followers_forget_a_silent_leader() -> None:
 
 def test_6_3_each_proposal_is_applied_once() -> None:
     """This holds even if the network duplicates messages. The state machine deduplicates client retries."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     a.propose(b"x")
     for _ in range(20):
@@ -144,7 +144,7 @@ def test_6_4_reads_do_not_put_off_probes() -> None:
 
 def test_6_4_read_index_covers_what_was_committed() -> None:
     """The read index is the commit index at the time the leader received the read."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     a.propose(b"x")
     region.settle()
@@ -157,7 +157,7 @@ def test_6_4_read_index_covers_what_was_committed() -> None:
 
 def test_6_4_leader_cut_off_confirms_nothing() -> None:
     """Another one may lead and have committed more; the read fails instead, in time."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     region.cut = {A}
     region.run(100)
@@ -261,7 +261,7 @@ def test_6_4_1_l4_lease_needs_a_majority() -> None:
 
 def test_6_4_1_l6_the_last_terms_leader_is_named() -> None:
     """Rule L6: by the newest LEADER entry below the new leader's own; snapshots and restarts keep it."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     assert a.core.last_term_leader is None
     for member in region.up:

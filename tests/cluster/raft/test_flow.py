@@ -7,7 +7,7 @@ from keycluster.cluster.raft.messages import AppendEntries, AppendReply
 from keycluster.cluster.raft.progress import ProgressState
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import LogIndex, Term
-from tests.support.cluster.raft.harness import Region, small
+from tests.support.cluster.raft.harness import RaftGroup, small
 from tests.support.cluster.raft.players import B, alone, append, entry, make_leader, said
 
 
@@ -53,7 +53,7 @@ def test_probe_sends_one_at_a_time() -> None:
 def test_uncommitted_cap() -> None:
     """Proposals above the cap are rejected. If nothing is uncommitted, an oversized batch is accepted, or it never
     would be."""
-    region = Region(config=small(uncommitted_bytes_max=500))
+    region = RaftGroup(config=small(uncommitted_bytes_max=500))
     a = region.elect("a")
     a.propose(b"x" * 2_000)
     with pytest.raises(ProposalsFull):
@@ -115,7 +115,7 @@ def test_memory_bounded_while_apply_lags() -> None:
 
 def test_dead_member_gets_no_entries() -> None:
     """An unresponsive member is probed with empty appends, to avoid reading entries needlessly."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     region["c"].crash()
     a.propose(b"x")

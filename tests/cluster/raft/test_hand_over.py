@@ -6,13 +6,13 @@ from keycluster.cluster.raft.errors import HandingOver, NotLeader, TransferRefus
 from keycluster.cluster.raft.messages import TimeoutNow, VoteReply
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import NodeId, Term
-from tests.support.cluster.raft.harness import Region
+from tests.support.cluster.raft.harness import RaftGroup
 from tests.support.cluster.raft.players import E_MS, A, B, C, alone, append, role_of, said, vote_request
 
 
 def test_3_10_transfer_to_an_up_to_date_target() -> None:
     """The target catches up, then campaigns immediately. The old leader accepts no proposals meanwhile."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     a.propose(b"x")
     a.transfer(B)
@@ -27,7 +27,7 @@ def test_3_10_transfer_to_an_up_to_date_target() -> None:
 
 def test_3_10_transfer_gives_up_after_an_election_time_out() -> None:
     """An unresponsive target blocks proposals for E at most."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     region.cut = {B}
     a.propose(b"x")
@@ -39,7 +39,7 @@ def test_3_10_transfer_gives_up_after_an_election_time_out() -> None:
 
 def test_3_10_transfer_refused() -> None:
     """Only the leader can transfer, and only to another voter."""
-    region = Region(learners="d")
+    region = RaftGroup(learners="d")
     a = region.elect("a")
     for target in "adx":
         with pytest.raises(TransferRefused):
@@ -60,7 +60,7 @@ def test_3_10_word_of_another_than_the_leader_is_ignored() -> None:
 
 def test_3_10_l8_quorum_lease_ends_before_the_word_is_sent() -> None:
     """Rule L8: no lease from the moment that TimeoutNow may leave, for the rest of the term; then it steps down."""
-    region = Region()
+    region = RaftGroup()
     a = region.elect("a")
     region.run(100)
     lease_before = a.core.quorum_lease_until
@@ -93,7 +93,7 @@ def test_3_10_l8_stickiness_overruled_in_the_next_term_only(term: int, granted: 
 
 def test_disk_stall_moves_leadership() -> None:
     """A leader whose write doesn't end hands over, and doesn't campaign until it has ended."""
-    region = Region(seed=4)
+    region = RaftGroup(seed=4)
     a = region.elect("a")
     write_one, a.write_one = a.write_one, lambda: False  # type: ignore[method-assign]  # The disk hangs.
     a.propose(b"x")

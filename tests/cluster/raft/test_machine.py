@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from keycluster.cluster.types import MILLISECOND, NodeId
 from tests.support.cluster.raft.harness import membership
-from tests.support.cluster.raft.simulated import Faults, SimulatedRegion
+from tests.support.cluster.raft.simulated import FaultRates, SimulatedRegion
 from tests.support.full import FULL
 
 NAMES = tuple(map(NodeId, "abcdefg"))
@@ -199,11 +199,11 @@ class RegionMachine(RuleBasedStateMachine):
         """With long delays messages overtake each other by whole elections."""
         old = self.region.faults
         write = (old.write_min_ns, old.write_max_ns)
-        self.region.faults = Faults(loss, repeat, MILLISECOND // 2, delay_ms * MILLISECOND, *write)
+        self.region.faults = FaultRates(loss, repeat, MILLISECOND // 2, delay_ms * MILLISECOND, *write)
 
     @rule(write_ms=st.sampled_from((1, 5, 50, 300)))
     def disks(self, write_ms: int) -> None:
-        self.region.faults = Faults(
+        self.region.faults = FaultRates(
             self.region.faults.loss,
             self.region.faults.repeat,
             self.region.faults.delay_min_ns,

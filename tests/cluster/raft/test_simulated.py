@@ -5,9 +5,9 @@ import pytest
 from keycluster.cluster.raft.outbox import Outbox
 from keycluster.cluster.raft.state import RaftState
 from keycluster.cluster.types import MILLISECOND
-from tests.support.cluster.raft.simulated import Faults, SimulatedRegion
+from tests.support.cluster.raft.simulated import FaultRates, SimulatedRegion
 
-ROUGH = Faults(loss=0.1, repeat=0.1, delay_max_ns=30 * MILLISECOND, write_max_ns=20 * MILLISECOND)
+ROUGH = FaultRates(loss=0.1, repeat=0.1, delay_max_ns=30 * MILLISECOND, write_max_ns=20 * MILLISECOND)
 
 
 def rough_run(seed: int) -> SimulatedRegion:

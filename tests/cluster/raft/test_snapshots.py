@@ -13,7 +13,7 @@ from keycluster.cluster.raft.messages import (
 from keycluster.cluster.raft.progress import ProgressState
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from tests.support.cluster.raft.harness import SNAPSHOT_BYTES, AppliedState, Region, SimMember, membership, small
+from tests.support.cluster.raft.harness import SNAPSHOT_BYTES, AppliedState, RaftGroup, SimMember, membership, small
 from tests.support.cluster.raft.players import B, C, alone, append, entry, make_leader, said
 
 STATE = AppliedState(LogIndex(5), Term(1), 99, membership("abc"), B)
@@ -24,13 +24,13 @@ def chunk(offset: int, count: int, *, offer: int = 1, term: int = 1, state: Appl
     return InstallSnapshot(Term(term), offer, state.meta, SNAPSHOT_BYTES, offset, data)
 
 
-def offsets(region: Region) -> list[int]:
+def offsets(region: RaftGroup) -> list[int]:
     return [m.offset for m in said(region, SnapshotReply)]
 
 
-def behind_region() -> tuple[Region, SimMember]:
+def behind_region() -> tuple[RaftGroup, SimMember]:
     """Returns a region in which a leads, c is partitioned, and the entries that c needs are compacted."""
-    region = Region(config=small())
+    region = RaftGroup(config=small())
     a = region.elect("a")
     region.cut = {C}
     region.run(1_000)

@@ -6,7 +6,7 @@ from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.errors import NotLeader
 from keycluster.cluster.raft.messages import Entry, EntryKind, encode_version
 from keycluster.cluster.types import LogIndex, Term
-from tests.support.cluster.raft.harness import Region
+from tests.support.cluster.raft.harness import RaftGroup
 from tests.support.cluster.raft.players import B, C, alone, append, entry
 
 
@@ -25,7 +25,7 @@ def test_version_counts_as_soon_as_its_entry_is_in_the_log() -> None:
 
 def test_leader_raises_the_version_for_all() -> None:
     """Once, and only upwards."""
-    region = Region()
+    region = RaftGroup()
     leader = region.elect("a")
     leader.core.propose_version(2, region.time)
     assert leader.core.version == 2

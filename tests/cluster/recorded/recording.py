@@ -40,8 +40,8 @@ from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import KeyId, LogIndex, NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.operations.registry import request_type
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.common.system.environment import RealDisk
+from keycluster.node.kms.serving.registry import request_type
 from tests.support.applying_context import ApplyingContext
 
 STATE_KEYS: Final = Keyring("us-east-1", {1: bytes(range(32))}, 1).state_keys(1)

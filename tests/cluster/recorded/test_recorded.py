@@ -21,8 +21,8 @@ from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import CommandMalformed, decode_command, decode_outcome, decode_payload
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.versions import encode
-from keycluster.node.operations.framework.invocation import Invocation
-from keycluster.node.operations.handlers.keys import lifecycle
+from keycluster.node.kms.serving.framework.invocation import Invocation
+from keycluster.node.kms.serving.handlers.keys import lifecycle
 from tests.cluster.recorded import short_logs
 from tests.cluster.recorded.recording import RecordedRequest, Step, ask, read_log, read_requests, replay
 

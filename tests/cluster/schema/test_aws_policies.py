@@ -9,11 +9,17 @@ from moto.iam.aws_managed_policies import aws_managed_policies_data
 from keycluster.cluster import features
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam.attachments import AttachUserPolicy
-from keycluster.cluster.schema.iam.aws_policies import BUILT_IN, OWN_READS, REVISED
+from keycluster.cluster.schema.iam.aws_policies import (
+    BUILT_IN,
+    OWN_READS,
+    REVISED,
+    WITH_CERTIFICATES,
+    aws_policy_document,
+)
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.access import GetIdentityAccessRequest, GetKeyAccessRequest
-from keycluster.node.operations.handlers.audit.trails import TRAIL_HANDLERS
+from keycluster.node.kms.serving.handlers.audit.trails import TRAIL_HANDLERS
 from tests.support.policy_region import PolicyRegion
 
 SERVED = {
@@ -40,7 +46,7 @@ def allowed(document):
 
 def test_they_match_the_published_policies_except_for_the_listed_actions():
     published = {(one["Path"] + name)[1:]: one for name, one in json.loads(aws_managed_policies_data).items()}
-    for path, text in (BUILT_IN | REVISED).items():
+    for path, text in (BUILT_IN | REVISED | WITH_CERTIFICATES).items():
         own, of_aws = allowed(json.loads(text)), allowed(published[path]["Document"])
         assert of_aws <= own, path
         assert own - of_aws <= set(OWN_READS.split()), path
@@ -55,6 +61,13 @@ def test_a_revised_policy_applies_once_the_version_rises(name):
     region.machine.apply_payload(encode_version(features.REVISED_AWS_POLICIES.since), EntryKind.VERSION)
     region.hear()
     assert region.may(auditor, request)
+
+
+@pytest.mark.parametrize("path", WITH_CERTIFICATES)
+def test_an_older_region_keeps_its_documents_for_readers(path):
+    arn, since = f"arn:aws:iam::aws:policy/{path}", features.CERTIFICATE_LOGINS.since
+    assert aws_policy_document(arn, lambda: since - 1) == REVISED[path]
+    assert "rolesanywhere:ListProfiles" in allowed(json.loads(aws_policy_document(arn, lambda: since)))
 
 
 @pytest.mark.parametrize(("name", "may"), [("PowerUserAccess", False), ("IAMReadOnlyAccess", True)])

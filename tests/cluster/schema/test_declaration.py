@@ -10,7 +10,7 @@ from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema import declaration
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.state_machine.registry import HANDLERS as APPLY_HANDLERS
-from keycluster.node.operations.registry import HANDLERS, OPERATOR_HANDLERS
+from keycluster.node.kms.serving.registry import HANDLERS, OPERATOR_HANDLERS
 
 
 @pytest.mark.parametrize(

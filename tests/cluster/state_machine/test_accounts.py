@@ -35,7 +35,7 @@ from keycluster.cluster.schema.region.clock import ConfirmTime, CorrectTime, Tic
 from keycluster.cluster.schema.region.quotas import CountKeys, load_account
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import admin
-from keycluster.node.operations.maintenance import Maintenance
+from keycluster.node.kms.upkeep.maintenance import Maintenance
 from tests.support.cluster.recovery_commands import restore
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.iam_machine import ADMINISTRATOR, ENCRYPTS, IamMachine

@@ -17,7 +17,7 @@ from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import KeyId, NodeId
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.common.system.environment import RealDisk
 from tests.support.key_machine import FOUNDING, KeyMachine
 
 KEYS = Keyring("us-east-1", {1: bytes(range(32))}, 1).state_keys(1)

@@ -23,8 +23,8 @@ from keycluster.cluster.state_machine.policy_review import needs_recheck, policy
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.versions import OLDEST_SERVED
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.operations.handlers.region.policy_warnings import policy_warnings
-from keycluster.node.operations.maintenance import Maintenance
+from keycluster.node.kms.serving.handlers.region.policy_warnings import policy_warnings
+from keycluster.node.kms.upkeep.maintenance import Maintenance
 from tests.support.applying_context import ApplyingContext
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.expensive_requests import deny, document, largest

@@ -18,8 +18,8 @@ from keycluster.cluster.state_machine import requests
 from keycluster.cluster.state_machine.requests import AGE_NS_MAX, AGED_TEXT, REMEMBERED_LEAST_NS, REMEMBERED_NS
 from keycluster.cluster.types import SECOND, RunningTime
 from keycluster.cluster.wire.errors import DependencyTimeoutException
-from keycluster.node.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX
-from keycluster.node.operations.maintenance import LOOK_EVERY_S
+from keycluster.node.kms.upkeep.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX
+from keycluster.node.kms.upkeep.maintenance import LOOK_EVERY_S
 from tests.support.key_machine import KeyMachine
 
 ID = b"i" * 16

@@ -11,7 +11,7 @@ from keycluster.cluster.schema.keys.lifecycle import DisableKey
 from keycluster.cluster.schema.keys.policies import PutKeyPolicy
 from keycluster.cluster.schema.keys.tags import TagResource
 from keycluster.cluster.state_machine.policy_review import policy_findings
-from keycluster.node.operations.handlers.region import policy_warnings
+from keycluster.node.kms.serving.handlers.region import policy_warnings
 from tests.support.cluster.upgrading_machine import Upgrading
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.expensive_requests import NAME, SHAPES, SPELLINGS, deny, document, largest

@@ -10,14 +10,14 @@ import pytest
 
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.store.state import FILE_NAME, StateStore
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.common.system.environment import RealDisk
 from tests.support.cluster.store.applier import KEYS, MEMBERS, TABLE, Applier, put
 
 FOLLOWER = """
 import sys
 from pathlib import Path
 from keycluster.cluster.store.shared_view import SharedView
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.common.system.environment import RealDisk
 from tests.support.cluster.store.applier import KEYS, TABLE
 view = SharedView(RealDisk(), Path(sys.argv[1]), KEYS)
 for line in sys.stdin:

@@ -17,7 +17,7 @@ from keycluster.cluster.store.errors import StoreLocked
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.common.system.environment import RealDisk
 
 WRITER = """
 import sys
@@ -25,7 +25,7 @@ from pathlib import Path
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.store.authentication import StateKeys
 from keycluster.cluster.store.log import LogStore
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.common.system.environment import RealDisk
 
 keys = StateKeys(1, *(bytes.fromhex(key) for key in sys.argv[2:]))
 log = LogStore.open(RealDisk(), Path(sys.argv[1]), keys)

@@ -10,7 +10,7 @@ import pytest
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.store.shared_view import SharedView
 from keycluster.cluster.store.state import StateStore
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.common.system.environment import RealDisk
 from tests.support.cluster.store.applier import KEYS, MEMBERS, TABLE, Applier, put
 
 

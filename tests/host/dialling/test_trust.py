@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.host.dialling.trust import trusting
-from keycluster.node.system.tls_contexts import server_context
+from keycluster.node.common.system.tls_contexts import server_context
 
 HOST = "login.example"
 

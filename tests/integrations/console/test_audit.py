@@ -7,7 +7,7 @@ from keycluster import Credentials, errors
 from tests.support.console.chromium import WAIT_MS_MAX, Tab
 from tests.support.console.site import console_site
 from tests.support.identity_machine import trust_policy
-from tests.support.region.delivered_events import delivered
+from tests.support.region.delivered_events import delivered, settle
 from tests.support.region.dev_region import dev_region
 from tests.support.region.large_trail import write_trail
 from tests.support.region.used_key import PARTNER, used_key
@@ -57,6 +57,7 @@ def test_find_who_used_a_key_and_who_still_can(site, tab):
     narrow = trust_policy({"AWS": f"arn:aws:iam::{site.operator.id}:role/build"})
     for role in ("reader", "api"):
         iam.update_assume_role_policy(role_name=role, policy_document=narrow)
+    settle(site.operator.client, site.operator.client)
     page, decrypts = tab.log_in(site.operator.root), "/audit?key=alias/orders&operation=Decrypt"
     for name, path, text in (
         ("access-sessions", f"/keys/{key}/access", PARTNER),

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.console.company import company_of
 from tests.support.policy_region import allow, policy
-from tests.support.region.delivered_events import delivered
+from tests.support.region.delivered_events import settle
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -22,7 +22,7 @@ LINKS = """(links) => links.map((link) => {
 def company(site):
     account, keys, leaked = company_of(site)
     account.client.put_key_policy(key_id=keys[1], policy=policy(allow("kms:*", account.id), allow("kms:Encrypt", "*")))
-    delivered(site.operator.client, account.client, operation="PutKeyPolicy")
+    settle(site.operator.client, account.client)
     return account, leaked
 
 
@@ -62,7 +62,7 @@ def test_the_totals_by_caller_and_their_timeline(company, tab, chosen):
     until = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime())
     principal = leaked.access_key_id if chosen == "a leaked access key" else ""
     page = opened(tab.log_in(account.root), f"/audit?view=callers&operation=kms:*&principal={principal}&to={until}")
-    counts = {link["href"]: number(link["cells"]["Events"]) for link in links(page, "tbody td:first-child > a")}
+    counts = {link["href"]: number(link["cells"]["Calls"]) for link in links(page, "tbody td:first-child > a")}
     counts |= {link["href"]: number(link["text"]) for link in links(page, "tbody td.number a")}
     counts |= {link["href"]: column_total(link) for link in links(page, ".chart a")}
     assert {url: events_behind(page, url) for url in counts} == counts
@@ -70,7 +70,8 @@ def test_the_totals_by_caller_and_their_timeline(company, tab, chosen):
 
 def test_the_usage_of_each_key_and_month(company, tab):
     page = opened(tab.log_in(company[0].root), "/usage")
-    counts = {link["href"]: number(link["cells"]["Calls"]) for link in links(page, "tbody a")}
+    counts = {link["href"]: number(link["cells"]["Calls"]) for link in links(page, "tbody td:first-child > a")}
+    counts |= {link["href"]: number(link["text"]) for link in links(page, "tbody td.number a")}
     months = links(page, "[aria-label='Calls by month'] a")
     assert {url: events_behind(page, url) for url in counts} == counts
     for link in months:  # A later count may include this test's own calls.
@@ -81,7 +82,7 @@ def test_the_usage_of_each_key_and_month(company, tab):
 def test_the_access_reviews_findings_and_principals(company, tab):
     page = opened(tab.log_in(company[0].root), "/review/start")
     counts = {link["href"]: number(re.search(r"\d+", link["text"])[0]) for link in links(page, ".findings a")}
-    subjects = {url: set(opened(page, url).locator("tbody th").all_inner_texts()) for url in counts}
-    assert ({url: len(found) for url, found in subjects.items()}, any(counts.values())) == (counts, True)
+    rows = {url: opened(page, url).locator("tbody tr").count() for url in counts}
+    assert (rows, any(counts.values())) == (counts, True)
     for link in links(opened(page, "/review?view=principals"), "tbody th a"):
         assert f"Can use {link['cells']['Keys']} of 2 keys" in opened(page, link["href"]).locator("main").inner_text()

@@ -8,9 +8,9 @@ import pytest
 from playwright.sync_api import expect
 
 from keycluster import Credentials, errors
-from tests.support.node.audit_tools.reading.plain_records import write_files
 from tests.support.policy_region import allow, deny, policy
 from tests.support.region.delivered_events import delivered
+from tests.support.trail.reading.plain_records import write_files
 
 SEARCH = "cloudtrail:LookupEvents"
 

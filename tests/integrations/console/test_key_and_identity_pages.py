@@ -23,7 +23,9 @@ def test_the_pages_are_accessible(site, tab):
     page.goto("/keys/new")
     page.get_by_label("Alias").fill("payments")
     page.get_by_label("Description").fill("Card data of the shop")
-    page.get_by_label("Tags").fill("team=shop\nstage=production")
+    for number, (key, value) in enumerate({"team": "shop", "stage": "production"}.items(), 1):
+        page.get_by_label(f"Tags: key {number}", exact=True).fill(key)
+        page.get_by_label(f"Tags: value {number}", exact=True).fill(value)
     page.get_by_label("Multi-Region key").check()
     tab.check("key-new")
     page.get_by_role("button", name="Create key").click()
@@ -39,7 +41,7 @@ def test_the_pages_are_accessible(site, tab):
     expect(page.get_by_text("Nothing is changed until you confirm.")).to_be_visible()
     tab.check("key-grant-review")
     page.get_by_role("button", name="Create grant").click()
-    expect(page.get_by_text("The grant is created.")).to_be_visible()
+    expect(page.get_by_text("The key has the grant.")).to_be_visible()
     tab.check("key-grants")
     delivered(account.client, account.client, 1, operation="kms:CreateGrant")
     for name, path in {

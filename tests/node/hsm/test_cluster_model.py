@@ -39,19 +39,19 @@ from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
 from keycluster.cluster.wire.hsm_officer import RecordCertificate
+from keycluster.node.common.hsm_protocol.facts import masking_generation
+from keycluster.node.common.hsm_protocol.link_client import LinkLost
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason, RevocationReason
 from keycluster.node.hsm.kmip.ttlv import date, text
-from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
-from keycluster.node.hsm.officer.backup_client import fetch_backup
-from keycluster.node.hsm.officer.ceremony import join_cluster
-from keycluster.node.hsm.officer.journal import JournalEntry, entry_for
-from keycluster.node.hsm.officer.link import OfficerHooks
-from keycluster.node.hsm.officer.rotation import continue_rotation, settle_set_aside_keys, survivors_tenant
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.objects import Account
-from keycluster.node.hsm_protocol.facts import masking_generation
-from keycluster.node.hsm_protocol.link_client import LinkLost
+from keycluster.officer import Officer, OfficerFailed, Outcome
+from keycluster.officer.backup_client import fetch_backup
+from keycluster.officer.ceremony import join_cluster
+from keycluster.officer.journal import JournalEntry, entry_for
+from keycluster.officer.link import OfficerHooks
+from keycluster.officer.rotation import continue_rotation, settle_set_aside_keys, survivors_tenant
 from tests.support.full import FULL
 from tests.support.node.hsm.applications import PASSWORD
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster

@@ -9,11 +9,11 @@ import trio
 
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, MakeKey
 from keycluster.cluster.wire.hsm_device_keys import DeviceKey
-from keycluster.node.api.store_calls import USE_S_MAX
+from keycluster.node.common.hsm_protocol.link_client import LinkLost
+from keycluster.node.common.settings.device import DeviceConfig
 from keycluster.node.hsm.token.device import client
 from keycluster.node.hsm.token.device.worker import SLICE_S
-from keycluster.node.hsm_protocol.link_client import LinkLost
-from keycluster.node.settings.device import DeviceConfig
+from keycluster.node.kms.serving.api.store_calls import USE_S_MAX
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 
 pytestmark = pytest.mark.virtual_time

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from keycluster.node.common.settings.listeners import ListenerConfig
+from keycluster.node.common.settings.seals import SealConfig, SealKind
+from keycluster.node.common.settings.toml_file import ConfigError
 from keycluster.node.hsm.config import HsmConfig, TokenConfig, load_hsm_config, parse_hsm_config, write_hsm_config
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.settings.listeners import ListenerConfig
-from keycluster.node.settings.seals import SealConfig, SealKind
-from keycluster.node.settings.toml_file import ConfigError
 
 FOLDER = Path("/etc/keycluster")
 GOOD = """

@@ -17,7 +17,7 @@ from keycluster.cluster.wire.hsm import (
     MakeKey,
     Spread,
 )
-from keycluster.node.hsm_protocol.link_client import HsmLink
+from keycluster.node.common.hsm_protocol.link_client import HsmLink
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 
 pytestmark = pytest.mark.virtual_time

@@ -13,9 +13,9 @@ from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import DeleteUser, Facts, ReadFacts, RevokeCertificate, SetPassword
 from keycluster.node.hsm import membership
 from keycluster.node.hsm.applications import commands
-from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked
 from keycluster.node.hsm.state.member_reports import MemberReport, reported_version
+from keycluster.officer import OfficerFailed
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.paths import TESTS
@@ -30,7 +30,15 @@ COMPARISON = re.compile(
 def test_only_the_refusal_and_newer_features_compare_link_versions():
     features = [each for each in vars(hsm_features).values() if isinstance(each, hsm_features.LinkFeature)]
     assert all(feature.since > OLDEST_LINK_VERSION for feature in features)
-    folders = ("client/hsm", "cluster/wire", "keycluster/cli", "node/hsm", "node/hsm_protocol", "node/key_stores")
+    folders = (
+        "client/hsm",
+        "cluster/wire",
+        "keycluster/cli",
+        "keycluster/officer",
+        "node/hsm",
+        "node/common/hsm_protocol",
+        "node/kms/serving/key_stores",
+    )
     sources = {path: path.read_text() for folder in folders for path in (TESTS.parent / folder).rglob("*.py")}
     others = {path.name for path, text in sources.items() if "hsm_features." not in text and COMPARISON.search(text)}
     assert others == {"hsm.py", "run.py"}, "name a feature in hsm_features.py"

@@ -22,13 +22,13 @@ from keycluster.cluster.wire.hsm import (
 )
 from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, HsmStatus, ReadFacts, ReadStatus, TakeFacts, Taken
+from keycluster.node.common.hsm_protocol.facts import RecordSigner
+from keycluster.node.common.hsm_protocol.link_client import LinkLost, connected
+from keycluster.node.common.identity.pki import new_private_key
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.officer import OfficerFailed
-from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.state.record_store import StoreUpdate
-from keycluster.node.hsm_protocol.facts import RecordSigner
-from keycluster.node.hsm_protocol.link_client import LinkLost, connected
-from keycluster.node.identity.pki import new_private_key
+from keycluster.officer import OfficerFailed
+from keycluster.officer.ceremony import found_cluster, join_cluster
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 from tests.support.virtual_time import unused_address
 

@@ -29,7 +29,7 @@ def test_patch_applies_to_the_file_that_it_names(name, tmp_path):
     path = message_from_string(PATCHES[name])["In"]
     copy = tmp_path / PACKAGE / path
     copy.parent.mkdir(parents=True)
-    copy.write_text((ROOT / path).read_text())
+    copy.write_text((ROOT / PACKAGE / path).read_text())
     apply_patch(name, PATCHES[name], tmp_path)
 
 

@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmRefusal, KeyMade, MakeKey
+from keycluster.node.common.hsm_protocol.link_client import LinkLost
 from keycluster.node.hsm.config import write_hsm_config
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.hsm_protocol.link_client import LinkLost
 from tests.support.full import FULL
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 from tests.support.processes import ServerProcess, start_node

@@ -30,10 +30,10 @@ from keycluster.node.hsm.applications.keys import ApplicationKeys
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
 from keycluster.node.hsm.kmip.spec import KeyPairAlgorithm, Operation, ResultReason, RevocationReason, State, Tag
 from keycluster.node.hsm.kmip.ttlv import enumeration, integer, structure, text
-from keycluster.node.hsm.officer import Outcome
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked
 from keycluster.node.hsm.state.objects import Account
 from keycluster.node.hsm.users import FAILURES_MAX
+from keycluster.officer import Outcome
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import officer_with, require_two_of_three, send

@@ -8,10 +8,10 @@ import trio
 
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, KeyMade, MakeKey
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster, renew_member
 from keycluster.node.hsm.state.secrets import TokenPins
 from keycluster.node.hsm.token.interface import TokenFailed, TokenKind
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, TokenSecrets, make_token
+from keycluster.officer.ceremony import found_cluster, join_cluster, renew_member
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.token.tokens import pkcs11_tool, shown_keys
 

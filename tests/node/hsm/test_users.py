@@ -16,8 +16,8 @@ from keycluster.cluster.wire.hsm import (
     Spread,
 )
 from keycluster.cluster.wire.hsm_officer import DeleteUser, ReadStatus, SetPassword
+from keycluster.node.common.hsm_protocol.link_client import HsmLink
 from keycluster.node.hsm.users import FAILURES_MAX
-from keycluster.node.hsm_protocol.link_client import HsmLink
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 
 pytestmark = pytest.mark.virtual_time

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from keycluster.cli.main import main
-from keycluster.node.system.resources import usable_cores
+from keycluster.node.common.system.resources import usable_cores
 from keycluster.simulations.benchmarks import emulators
 from keycluster.simulations.benchmarks.emulators import ONE_PROCESS, Emulator
 

@@ -109,7 +109,7 @@ def test_every_lease_rule_is_left_out_somewhere() -> None:
 @pytest.mark.slow
 def test_copy_is_what_a_patched_process_imports(original: Path) -> None:
     """It must not import the checkout that was copied."""
-    asked = "import keycluster, keycluster.node.run as r; print(keycluster.__file__); print(r.__file__)"
+    asked = "import keycluster, keycluster.node.kms.run as r; print(keycluster.__file__); print(r.__file__)"
     with package_copy(original) as folder:
         command = [sys.executable, "-c", asked]
         environment = {"PYTHONPATH": str(folder)}

@@ -11,7 +11,7 @@ from keycluster.client.errors import NodesUnreachable
 from keycluster.client.transport import StreamBroken
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import InvalidSignatureException
-from keycluster.node.system.network import PortStatistics
+from keycluster.node.common.system.acceptor import PortStatistics
 from keycluster.simulations.region.clients import ClientStream, SimClient, client_environment
 from keycluster.simulations.region.region import ACCESS_KEY, NATIVE_PORT, SimRegion
 from keycluster.simulations.workload.api_client import NativeApiClient

@@ -8,7 +8,7 @@ import trio
 
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.node.consensus import proposals
+from keycluster.node.kms.upkeep.consensus import proposals
 from keycluster.simulations.region import finish
 from keycluster.simulations.region.environment.objects import Outage
 from keycluster.simulations.region.faults.nemesis import Nemesis
@@ -17,7 +17,7 @@ from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.run import run
 from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
 from keycluster.simulations.trace import Trace
-from tests.support.node.archive_scene import play, shorten_logs
+from tests.support.node.kms.archive_scene import play, shorten_logs
 from tests.support.simulations.region.quiet_region import in_region
 
 

@@ -9,8 +9,8 @@ from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.membership.join_token import parse_join_token
-from keycluster.node.membership.joining import JoinFailed
+from keycluster.node.kms.upkeep.membership.join_token import parse_join_token
+from keycluster.node.kms.upkeep.membership.joining import JoinFailed
 from keycluster.simulations.region.environment.deterministic import run_deterministically
 from keycluster.simulations.region.node import ExpectedExit, NodeState
 from keycluster.simulations.region.region import RegionShape, SimRegion, open_region

@@ -9,8 +9,8 @@ import trio
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
-from keycluster.node.membership import actor as membership
-from keycluster.node.membership.steps import next_membership
+from keycluster.node.kms.upkeep.membership import actor as membership
+from keycluster.node.kms.upkeep.membership.steps import next_membership
 from keycluster.simulations.region.region import SimRegion
 from tests.support.simulations.region.quiet_region import in_region
 

@@ -15,7 +15,9 @@ ARGUMENTS = {
     "DescribeAccount": {"account": ACCOUNT},
     "FindKeys": {"references": ("alias/app",)},
     "GetApprovalRequest": {"approval_request_id": "00" * 16},
+    "PreviewGuardrail": {"policy": '{"Statement": {"Effect": "Deny", "Action": "kms:Sign", "Resource": "*"}}'},
     "ListAccountDependents": {"account": ACCOUNT},
+    "SignAccountStatement": {"account": ACCOUNT},
     "ListGrantsMadeBy": {"access_key_id": "AKIA" + "A" * 16},
     "ListRelatedKeys": {"related_region": "other-1"},
 }

@@ -22,13 +22,13 @@ from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.audit import write_auditor
-from keycluster.node.audit_tools.reading.call_counts import OF_KEYS_THAT_EXIST
+from keycluster.node.kms.audit import write_auditor
 from keycluster.simulations.region.clients import SimClient
 from keycluster.simulations.region.environment.objects import StoredObject
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.workload.api_client import operation_of
 from keycluster.simulations.workload.step_context import Caller
+from keycluster.trail.reading.call_counts import OF_KEYS_THAT_EXIST
 from tests.support.simulations.region.clients import world_of
 from tests.support.simulations.region.quiet_region import SHAPE, in_region
 

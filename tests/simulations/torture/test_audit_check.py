@@ -14,14 +14,14 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
 )
 from keycluster.cluster.wire.operations import DecryptResponse, ListKeysResponse
-from keycluster.node.audit.frames import encode_frame, segment_name
-from keycluster.node.audit_tools.reading.files import DamagedFile
-from keycluster.node.config import AuditConfig, NodeConfig, load_config
+from keycluster.node.kms.audit.frames import encode_frame, segment_name
+from keycluster.node.kms.config import AuditConfig, NodeConfig, load_config
 from keycluster.simulations.benchmarks.trail_search import deliver
 from keycluster.simulations.torture.audit_check import ReceivedResponses
 from keycluster.simulations.torture.records import Record, read_records
 from keycluster.simulations.workload.aws_http import Response
-from tests.support.node.audit_tools.reading.delivered import arn, record
+from keycluster.trail.reading.files import DamagedFile
+from tests.support.trail.reading.delivered import arn, record
 
 ID = bytes(range(16))
 UUID = "00010203-0405-0607-0809-0a0b0c0d0e0f"

@@ -9,8 +9,8 @@ from keycluster.cluster.raft.messages import Entry, EntryKind, Membership
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.node.storage.data_directory import STATE_FOLDER
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.common.system.environment import RealDisk
+from keycluster.node.kms.upkeep.data_directory import STATE_FOLDER
 from keycluster.simulations.torture.records import read_journals
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.cluster.types import SECOND
-from keycluster.node.seals.sealing import SEAL_BYTES
+from keycluster.node.common.seals.sealing import SEAL_BYTES
 from keycluster.simulations.checkers.history import History, Outcome, ok, unknown
 from keycluster.simulations.faults import FaultKind
 from keycluster.simulations.planted.bugs import FOLDER, read_bug

@@ -20,8 +20,8 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
     UnrecognizedClientException,
 )
-from keycluster.node.api.http import HttpParser, HttpRequest, date_line, encode_error, encode_http, encode_response
-from keycluster.node.api.limits import DEFAULT_LIMITS
+from keycluster.node.common.http import HttpParser, HttpRequest, date_line, encode_error, encode_http, encode_response
+from keycluster.node.common.server_limits import DEFAULT_LIMITS
 from keycluster.simulations.workload.api_client import Answered
 from keycluster.simulations.workload.aws_api_client import AwsApiClient
 

@@ -12,8 +12,8 @@ from keycluster.client.credentials import Credentials
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import DisabledException
-from keycluster.node.api.http import HttpParser, date_line, encode_error, encode_http, encode_response
-from keycluster.node.api.limits import DEFAULT_LIMITS
+from keycluster.node.common.http import HttpParser, date_line, encode_error, encode_http, encode_response
+from keycluster.node.common.server_limits import DEFAULT_LIMITS
 from keycluster.simulations.workload.aws_http import encode_request, exchange, signed_headers
 
 ACCESS_KEY_ID, SECRET = "AKIAEXAMPLEEXAMPLE12", "secretsecretsecretsecret"

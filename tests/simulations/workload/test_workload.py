@@ -20,7 +20,7 @@ from keycluster.cluster.wire.errors import (
     ThrottlingException,
 )
 from keycluster.cluster.wire.operations import Shape
-from keycluster.node.audit.spool import FAILED_TEXT
+from keycluster.node.kms.audit.spool import FAILED_TEXT
 from keycluster.simulations.checkers.currency import check_currency
 from keycluster.simulations.checkers.history import AUDIT_DISK, NEVER, History, OutcomeKind
 from keycluster.simulations.checkers.partitions import RIGHTS_CHANGES
@@ -30,7 +30,7 @@ from keycluster.simulations.workload.api_client import CHANGES, Answered, Native
 from keycluster.simulations.workload.plan import ALWAYS, STEPS, draw_plan
 from keycluster.simulations.workload.step_context import Record
 from keycluster.simulations.workload.workload import Workload
-from tests.support.node.region_in_process import region_in_process
+from tests.support.node.kms.region_in_process import region_in_process
 from tests.support.simulations.workload.quick_region import ARN, NODES, QuickApiClient, QuickRegion, QuickWorld
 from tests.support.simulations.workload.real_region import RealClients
 from tests.support.waiting import until
@@ -110,13 +110,17 @@ async def test_change_is_looked_at_from_every_node() -> None:
 
 
 def test_every_change_has_its_look() -> None:
-    """A burst needs a read that observes its write. Key stores, imports and permissions have their own steps."""
+    """A burst needs a read that observes its write. Key stores, materials, permissions and certificates have their
+    own steps."""
     looked = {kind.__name__.removesuffix("Request") for kind in bursts.LOOKS}
     of_key_stores = {name for name in CHANGES if "CustomKeyStore" in name or "HsmCluster" in name}
-    of_imports = {name for name in CHANGES if "Import" in name}
-    assert looked == CHANGES - of_key_stores - of_imports - RIGHTS_CHANGES - {
+    of_materials = {name for name in CHANGES if "Import" in name or "Material" in name}
+    of_certificates = {name for name in CHANGES if name.startswith("rolesanywhere:")}
+    assert looked == CHANGES - of_key_stores - of_materials - of_certificates - RIGHTS_CHANGES - {
         "CreateAccessKey",
         "DeactivateAccessKey",
+        "StartOperatorSession",
+        "EndSession",
         "ConfirmTime",
         "ReplicateKey",
         "UpdatePrimaryRegion",

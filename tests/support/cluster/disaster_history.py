@@ -32,7 +32,7 @@ from keycluster.cluster.schema.multi_region.roster import Admission, Stage
 from keycluster.cluster.state_machine.keys.descriptions import key_metadata
 from keycluster.cluster.state_machine.keys.imports import material_id_of
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.multi_region.problems import Cause, may_be_behind, problems_of
+from keycluster.node.kms.upkeep.multi_region.problems import Cause, may_be_behind, problems_of
 from tests.support.cluster.related_regions import KEY, REGIONS, A, B, C, RelatedRegions, hand_over, replicate
 from tests.support.context_on_memory import ACCOUNT
 

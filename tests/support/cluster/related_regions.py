@@ -38,8 +38,8 @@ from keycluster.cluster.schema.region.clock import CorrectTime, Tick
 from keycluster.cluster.state_machine.multi_region.links import hold_links
 from keycluster.cluster.types import SECOND, KeyId, LogIndex
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.multi_region import comparison, messages
-from keycluster.node.multi_region.problems import problems_of
+from keycluster.node.kms.upkeep.multi_region import comparison, messages
+from keycluster.node.kms.upkeep.multi_region.problems import problems_of
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.identity_machine import SEALED, IdentityMachine
 from tests.support.key_machine import backing_key

@@ -5,7 +5,7 @@ import pytest
 from keycluster import Credentials, errors
 from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, policy
-from tests.support.region.delivered_events import delivered
+from tests.support.region.delivered_events import settle
 
 USE = allow(["kms:Encrypt", "sts:AssumeRole"])
 
@@ -34,5 +34,5 @@ def company_of(site):
             client.encrypt(key_id=keys[call % 2], plaintext=b"x")
         with pytest.raises(errors.AccessDeniedException):
             client.disable_key(key_id=keys[0])
-    delivered(site.operator.client, account.client, len(callers), operation="DisableKey")
+    settle(site.operator.client, account.client)
     return account, keys, leaked

@@ -11,7 +11,7 @@ from starlette.routing import compile_path
 from keycluster import Credentials, GrantConstraints, Tag, errors
 from keycluster.console.app import sections
 from keycluster.console.regions import without_region
-from tests.support.console.site import Account, Browser, Site, View
+from tests.support.console.site import Account, Browser, ConsoleSite, View
 from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, policy
 from tests.support.region.delivered_events import delivered
@@ -42,7 +42,7 @@ def route_of(method: str, path: str) -> tuple[str, str] | None:
     return next((route for route in ROUTES if route[0] == method and compile_path(route[1])[0].match(path)), None)
 
 
-def fill_account(site: Site, account: Account) -> None:
+def fill_account(site: ConsoleSite, account: Account) -> None:
     """Creates one of everything, with a hostile string in each field that accepts one."""
     client, iam, name = account.client, account.client.iam, f"=1+1@{MARK}"
     statement = allow("kms:Encrypt") | {"Condition": {"StringEquals": {"kms:EncryptionContext:a": HOSTILE}}}
@@ -60,7 +60,11 @@ def fill_account(site: Site, account: Account) -> None:
     key_policy = policy(allow("kms:*") | {"Principal": root}, statement | {"Sid": HOSTILE, "Principal": {"AWS": user}})
     tags = [Tag(tag_key=name, tag_value=name)]
     key = client.create_key(description=HOSTILE, tags=tags, policy=key_policy).key_metadata.key_id
-    client.enable_key_rotation(key_id=client.create_key(description=HOSTILE).key_metadata.key_id)
+    rotated = client.create_key(description=HOSTILE).key_metadata
+    client.enable_key_rotation(key_id=rotated.key_id)
+    for _ in range(2):
+        client.rotate_key_on_demand(key_id=rotated.key_id)
+    client.disable_key_material(key_id=rotated.key_id, key_material_id=rotated.current_key_material_id)
     client.create_alias(alias_name=f"alias/-{MARK}", target_key_id=key)
     context = GrantConstraints(encryption_context_subset={HOSTILE: HOSTILE})
     client.create_grant(key_id=key, grantee_principal=user, operations=["Decrypt"], constraints=context, name=MARK)
@@ -79,7 +83,7 @@ def fill_account(site: Site, account: Account) -> None:
     delivered(site.operator.client, client, created + 20)
 
 
-def _encrypt_over_http(site: Site, credentials: Credentials, key: str) -> None:
+def _encrypt_over_http(site: ConsoleSite, credentials: Credentials, key: str) -> None:
     kms = site.region.boto3(
         site.region.nodes(REGION)[0],
         aws_access_key_id=credentials.access_key_id,

@@ -145,7 +145,7 @@ class Account:
         return Credentials(key.access_key_id, key.secret_access_key)
 
 
-class Site:
+class ConsoleSite:
     def __init__(self, region: DevRegion, url: str, console: Console, stack: ExitStack) -> None:
         self.region = region
         self.url = url
@@ -180,7 +180,7 @@ class Site:
 
 
 @contextmanager
-def console_site(region: DevRegion, **settings) -> Iterator[Site]:
+def console_site(region: DevRegion, **settings) -> Iterator[ConsoleSite]:
     """Runs a console for the region. `settings` are fields of `Settings`."""
     listener = socket.create_server((HOST, 0))
     url = f"http://{HOST}:{listener.getsockname()[1]}"
@@ -197,7 +197,7 @@ def console_site(region: DevRegion, **settings) -> Iterator[Site]:
     token, scope = started.result(WAIT_S_MAX)
     try:
         with ExitStack() as stack:
-            yield Site(region, url, console, stack)
+            yield ConsoleSite(region, url, console, stack)
     finally:
         token.run_sync_soon(scope.cancel)
         thread.join(WAIT_S_MAX)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keycluster import SyncKeyClient, errors, read_endpoints
-from tests.support.console.site import WAIT_S_MAX, Site, console_site
+from tests.support.console.site import WAIT_S_MAX, ConsoleSite, console_site
 from tests.support.region.dev_region import dev_region
 from tests.support.waiting import wait_for
 
@@ -15,7 +15,7 @@ US, EU = "us-east-1", "eu-west-1"
 
 @dataclass
 class TwoRegions:
-    site: Site
+    site: ConsoleSite
     us: SyncKeyClient
     eu: SyncKeyClient
 

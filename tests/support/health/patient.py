@@ -16,13 +16,13 @@ import trio
 from keycluster.cli import main as cli_main
 from keycluster.cli.region import node_reports
 from keycluster.cluster.types import SECOND, WallTime
-from keycluster.node.config import load_config, write_config
-from keycluster.node.consensus import disk_space
-from keycluster.node.membership import version_raiser
-from keycluster.node.startup import program, self_test
-from keycluster.node.system.environment import RealClock
-from tests.support.node.key_stores.registering import write_endpoints
-from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
+from keycluster.node.common.system.environment import RealClock
+from keycluster.node.kms.config import load_config, write_config
+from keycluster.node.kms.startup import program, self_test
+from keycluster.node.kms.upkeep.consensus import disk_space
+from keycluster.node.kms.upkeep.membership import version_raiser
+from tests.support.node.kms.region_in_process import ACCESS_KEY, RegionInProcess, region_in_process
+from tests.support.node.kms.serving.key_stores.registering import write_endpoints
 from tests.support.ports import free_port
 
 SEAL_SCRIPT = f"#!/bin/sh\necho {'0123456789abcdef' * 2}\n"

@@ -1,7 +1,7 @@
 """Builds and runs deploy/Containerfile with buildah in chroot isolation, which needs no container engine or registry.
 
-Debian systems from debootstrap, with a copy of this Python, stand in for the two official Python images, under their
-names. Everything runs in a private mount namespace, with its own image store. It needs root.
+Debian systems from debootstrap stand in for the two official images, under their names. The build's has a copy of this
+Python. Everything runs in a private mount namespace, with its own image store. It needs root.
 """
 
 import json
@@ -9,6 +9,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,10 +18,9 @@ import psutil
 
 from tests.support.paths import TESTS
 from tests.support.programs import program
-from tests.support.python_copy import copy_python
 
 BUILD_IMAGE = "docker.io/library/python:3.15-trixie"
-BASE_IMAGE = "docker.io/library/python:3.15-slim-trixie"
+BASE_IMAGE = "docker.io/library/debian:trixie-slim"
 IMAGE = "localhost/keycluster"
 STEP_S_MAX = 2_400
 STOP_S_MAX = 60
@@ -58,17 +58,21 @@ class ImageStore:
     def _create_base_images(self) -> None:
         root = self._directory / "debian"
         mirror = os.environ.get("DEBIAN_MIRROR", "").split()
-        packages = "--include=python3,ca-certificates"  # Debian's Python brings the C libraries that the copy may need.
-        _run(_isolated(program("debootstrap"), "--variant=minbase", packages, "trixie", root, *mirror))
-        copy_python(root, "python", "python3")
+        _run(_isolated(program("debootstrap"), "--variant=minbase", "trixie", root, *mirror))
         self._commit(root, BASE_IMAGE, {})
-        install = "apt-get update && apt-get install --yes --no-install-recommends make gcc libc6-dev"
+        # Debian's Python brings the C libraries that the copy may need.
+        install = "apt-get update && apt-get install --yes --no-install-recommends make python3 ca-certificates"
         _run(_isolated(program("chroot"), root, "sh", "-c", install))
-        # The build stage reaches the package index in the same way as this machine.
-        settings = {name: os.environ[name] for name in ("PIP_INDEX_URL", "PIP_DEFAULT_TIMEOUT") if name in os.environ}
+        copy = root / Path(sys.base_prefix).relative_to("/")
+        assert sys.base_prefix != "/usr", "these tests need a Python with its own prefix, such as /usr/local"
+        shutil.copytree(sys.base_prefix, copy, symlinks=True, dirs_exist_ok=True)
+        # The build stage reaches the package indexes in the same way as this machine.
+        names = "PIP_INDEX_URL", "PIP_DEFAULT_TIMEOUT", "CONDA_FORGE_URL"
+        settings = {name: os.environ[name] for name in names if name in os.environ}
+        settings["PATH"] = f"{sys.base_prefix}/bin:/usr/sbin:/usr/bin:/sbin:/bin"
         if "PIP_CERT" in os.environ:
             shutil.copy(os.environ["PIP_CERT"], root / "pip-ca.pem")
-            settings["PIP_CERT"] = "/pip-ca.pem"
+            settings["PIP_CERT"] = settings["SSL_CERT_FILE"] = "/pip-ca.pem"
         self._commit(root, BUILD_IMAGE, settings)
 
     def _commit(self, root: Path, name: str, variables: Mapping[str, str]) -> None:

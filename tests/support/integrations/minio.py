@@ -14,7 +14,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from tests.support.node.system.s3_server import without_proxies
+from tests.support.node.common.system.s3_server import without_proxies
 from tests.support.ports import free_address
 from tests.support.processes import ServerProcess
 from tests.support.programs import program

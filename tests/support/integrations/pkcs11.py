@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keycluster.node.pkcs11 import softhsm
+from keycluster.node.common.pkcs11 import softhsm
 from tests.support.node.hsm.applications import PASSWORD
 from tests.support.paths import TESTS
 from tests.support.ports import free_port
@@ -89,7 +89,7 @@ def build_signer(directory):
     return directory / "signer"
 
 
-class Shell:
+class ReaderShell:
     """The reader's directory, with alice's files. Each script runs after the commands of the section "Setup"."""
 
     def __init__(self, directory, members, options=""):

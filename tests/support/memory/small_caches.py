@@ -21,21 +21,22 @@ LIMITS = {
     "cluster.store.log": {"TAIL_BYTES_MAX": 256},
     "cluster.store.state": {"DIGESTS_KEPT": ENTRIES},
     "h2.connection": {"H2Connection.MAX_CLOSED_STREAMS": ENTRIES},
-    "node.api.sigv4": {"SIGNING_KEYS_MAX": ENTRIES, "FORMS_MAX": ENTRIES},
-    "node.consensus.raft_driver": {"DEFAULT_RETENTION.kept": 16, "DEFAULT_RETENTION.slack": ENTRIES},
-    "node.daemon.kms": {"default_cache_bytes": lambda _: 80 << 10},
+    "node.kms.serving.api.sigv4": {"SIGNING_KEYS_MAX": ENTRIES, "FORMS_MAX": ENTRIES},
+    "node.kms.upkeep.consensus.raft_driver": {"DEFAULT_RETENTION.kept": 16, "DEFAULT_RETENTION.slack": ENTRIES},
+    "node.kms.daemon": {"default_cache_bytes": lambda _: 80 << 10},
     "node.hsm.token.software": {"CACHED_KEYS_MAX": ENTRIES},
     "node.hsm.token.software_applications": {"CACHED_KEYS_MAX": ENTRIES},
-    "node.operations.caches.grant_cache": {"ANSWER_BYTES_MAX": 4 << 10},
-    "node.operations.framework.authoriser": {
+    "node.kms.serving.caches.grant_cache": {"ANSWER_BYTES_MAX": 4 << 10},
+    "node.kms.serving.framework.authoriser": {
         "VERDICT_BYTES_MAX": 8 << 10,
         "PRINCIPALS_MAX": ENTRIES,
         "SESSIONS_MAX": ENTRIES,
         "CALLERS_MAX": ENTRIES,
         "ACTIVE_MAX": ENTRIES,
     },
-    "node.operations.framework.node_context": {"UNREVOKED_MAX": ENTRIES},
-    "node.system.tls_contexts": {"CERTIFICATE_SESSIONS_MAX": ENTRIES},
+    "node.kms.serving.framework.node_context": {"UNREVOKED_MAX": ENTRIES},
+    "node.kms.serving.rates.busiest": {"BUSIEST_SECONDS": 10},
+    "node.common.system.tls_contexts": {"CERTIFICATE_SESSIONS_MAX": ENTRIES},
 }
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from keycluster.node.common.seals import sealing
 from keycluster.node.hsm import passwords
-from keycluster.node.seals import sealing
 
 
 def use_cheap_argon2(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -12,3 +12,12 @@ def use_cheap_argon2(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "ARGON2_MEMORY_KIB", 8)
         monkeypatch.setattr(module, "ARGON2_ITERATIONS", 1)
         monkeypatch.setattr(module, "ARGON2_LANES", 1)
+
+
+@pytest.fixture(autouse=True)
+def cheap_argon2(request: pytest.FixtureRequest):
+    """Implements the marker `real_argon2` for the directories whose conftest.py imports it."""
+    with pytest.MonkeyPatch.context() as patch:  # Not the test's own, which it may undo.
+        if request.node.get_closest_marker("real_argon2") is None:
+            use_cheap_argon2(patch)
+        yield

@@ -9,18 +9,18 @@ from pathlib import Path
 from keycluster import KeyClient
 from keycluster.cluster.wire.admin import NodeStatusResponse
 from keycluster.cluster.wire.errors import KeyclusterError
-from keycluster.node.config import load_config
-from keycluster.node.membership.join_token import parse_join_token
-from keycluster.node.membership.joining import join_region
-from keycluster.node.system.environment import real_environment
-from tests.support.region.machines import Machines
+from keycluster.node.common.system.environment import real_environment
+from keycluster.node.kms.config import load_config
+from keycluster.node.kms.upkeep.membership.join_token import parse_join_token
+from keycluster.node.kms.upkeep.membership.joining import join_region
+from tests.support.region.hosts import Hosts
 from tests.support.waiting import SECONDS_MAX, until
 
 POLL_S = 0.1
 FIRST = "n1"
 
 
-class ArchivedRegion(Machines):
+class ArchivedRegion(Hosts):
     """Its nodes have one process each, and get the bucket's credentials from the test's environment."""
 
     def __init__(self, folder: Path, place: str | None, *, settings: str = "") -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from keycluster.cli.main import main
-from keycluster.node.config import load_config, write_config
+from keycluster.node.kms.config import load_config, write_config
 from tests.support.region.dev_region import DevRegion, dev_region
 from tests.support.waiting import wait_for
 

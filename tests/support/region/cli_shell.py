@@ -21,7 +21,7 @@ class CommandLine:
         monkeypatch.chdir(directory)
         monkeypatch.setenv("KEYCLUSTER_ENDPOINTS", str(region.endpoints_file))
         # These would lock the memory and redirect the logging of all tests.
-        monkeypatch.setattr("keycluster.node.system.hardening.harden", lambda: None)
+        monkeypatch.setattr("keycluster.cli.common.node_setup.harden", lambda: None)
         monkeypatch.setattr("keycluster.cli.region.operator_recovery.set_up_logging", lambda *_, **__: None)
 
     def run(self, line: str) -> tuple[int, str, str]:

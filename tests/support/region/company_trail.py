@@ -19,11 +19,11 @@ from msgspec.structs import replace
 
 from keycluster.cluster.schema.region.clock import precise_time
 from keycluster.cluster.types import SECOND
-from keycluster.node.audit.cloudtrail import OPERATORS, REPLICATED
-from keycluster.node.audit.frames import encode_frame
-from keycluster.node.audit.key_inventory import KEYS_PER_PART
-from keycluster.node.audit.packing import PackRequest, pack
-from keycluster.node.audit.record import (
+from keycluster.node.kms.audit.cloudtrail import OPERATORS, REPLICATED
+from keycluster.node.kms.audit.frames import encode_frame
+from keycluster.node.kms.audit.key_inventory import KEYS_PER_PART
+from keycluster.node.kms.audit.packing import PackRequest, pack
+from keycluster.node.kms.audit.record import (
     INVENTORY,
     VERSION,
     AuditRecord,
@@ -32,9 +32,9 @@ from keycluster.node.audit.record import (
     RequestOrigin,
     RoleSession,
 )
-from keycluster.node.audit.summaries import layout
-from keycluster.node.audit.summaries.builder import DAY_S, DaySummaryBuilder
-from keycluster.node.audit.summaries.content import (
+from keycluster.node.kms.audit.summaries import layout
+from keycluster.node.kms.audit.summaries.builder import DAY_S, DaySummaryBuilder
+from keycluster.node.kms.audit.summaries.content import (
     CoveredFile,
     Section,
     checksum,
@@ -42,8 +42,8 @@ from keycluster.node.audit.summaries.content import (
     decode_summary,
     encode_summary,
 )
-from keycluster.node.audit_tools.reading.summaries import Summary
-from keycluster.node.audit_tools.summarising import APART_BYTES
+from keycluster.trail.reading.summaries import Summary
+from keycluster.trail.summarising import APART_BYTES
 
 ACCOUNT, REGION, BUCKET = "123456789012", "on-prem-1", "trail"
 KEYS, ROLES, NODES = 10_000, 200, 3

@@ -1,5 +1,7 @@
 """Waits for a real region's audit records and reports."""
 
+import time
+
 from tests.support.waiting import wait_for
 
 
@@ -22,3 +24,16 @@ def delivered(operator, client, count=1, **filters):
         return events if len(events) >= count else None
 
     return wait_for(attempt)
+
+
+def settle(operator, client):
+    """Has the nodes deliver until the trail is complete for all earlier calls. Exact counts end at that point."""
+    now = time.time()
+
+    def is_complete():
+        time.sleep(1 - time.time() % 1)  # Completeness is known in whole seconds.
+        for node in operator.list_nodes().nodes:
+            operator.at(node.node_id).deliver_audit_records()
+        return client.lookup_events(max_results=1, start_time=now // 1).complete_until > now + 0.2
+
+    wait_for(is_complete)

@@ -20,9 +20,9 @@ from typing import Any, Self
 from keycluster.cli.dev.settings import FILE_NAME, is_free
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
-from keycluster.node.config import NodeConfig, write_config
-from keycluster.node.settings.listeners import ListenerConfig
-from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.node.common.settings.listeners import ListenerConfig
+from keycluster.node.common.settings.seals import SealConfig, SealKind
+from keycluster.node.kms.config import NodeConfig, write_config
 from tests.support.full import FULL
 from tests.support.ports import free_port
 from tests.support.processes import ServerProcess, start_node
@@ -64,6 +64,11 @@ class NodeEndpoint:
         """The process's resident memory."""
         pages = int(Path(f"/proc/{self.pid}/statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGE_SIZE")
+
+    @property
+    def loop_cpu_ms(self) -> float:
+        """The CPU time of the process's main thread, which runs the event loop."""
+        return int(Path(f"/proc/{self.pid}/schedstat").read_text().split()[0]) / 1e6
 
     @property
     def is_running(self) -> bool:

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from keycluster.cluster.wire.hsm_device_keys import DeviceKey
+from keycluster.node.common.settings.device import DeviceConfig
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.settings.device import DeviceConfig
+from tests.support.node.common.seals import SECRETS, sealed_node, secrets_in
 from tests.support.node.hsm.token.devices import device_table, seal_table
-from tests.support.node.identity.seals import SECRETS, sealed_node, secrets_in
 from tests.support.region.dev_region import dev_region
 from tests.support.region.hsm_site import TENANT, HsmSite
 

@@ -25,7 +25,7 @@ EXPECTED = (
 
 
 @dataclass
-class Key:
+class TrackedKey:
     """A key that CreateKey returned. Times are those of the responses, by the monotonic clock."""
 
     id: str
@@ -37,7 +37,7 @@ class Key:
 
 
 @dataclass
-class AccessKey:
+class TrackedAccessKey:
     credentials: Credentials
     created: float
     is_spared: bool
@@ -61,8 +61,8 @@ class DisasterLoad:
 
     def __init__(self, random: Random) -> None:
         self._random = random
-        self.keys: list[Key] = []
-        self.access_keys: list[AccessKey] = []
+        self.keys: list[TrackedKey] = []
+        self.access_keys: list[TrackedAccessKey] = []
         self.counts = dict.fromkeys(("keys", "ciphertexts", "under rotated material", "revocations"), 0)
 
     async def run(self, client: KeyClient) -> None:
@@ -79,16 +79,16 @@ class DisasterLoad:
                 await step(client)
             await trio.sleep(self._random.uniform(0, 2 * PAUSE_S))
 
-    def _some_key(self) -> Key:
+    def _some_key(self) -> TrackedKey:
         return self._random.choice(self._random.choice([self.keys, self.keys[-RECENT_KEYS:]]))
 
     async def _create(self, client: KeyClient) -> None:
         created = (await client.create_key()).key_metadata
-        self.keys.append(key := Key(created.key_id, time.monotonic(), created.current_key_material_id))
+        self.keys.append(key := TrackedKey(created.key_id, time.monotonic(), created.current_key_material_id))
         self.counts["keys"] += 1
         await self._use(client, key)
 
-    async def _use(self, client: KeyClient, key: Key | None = None) -> None:
+    async def _use(self, client: KeyClient, key: TrackedKey | None = None) -> None:
         key = key or self._some_key()
         data_key = await client.generate_data_key(key_id=key.id, key_spec="AES_256")
         key.data_keys.append(data_key)
@@ -114,7 +114,7 @@ class DisasterLoad:
         active = [one for one in self.access_keys if not one.is_spared and one.deactivated is None]
         created = await client.create_access_key(account=ACCOUNT)
         credentials = Credentials(created.access_key_id, created.secret_access_key)
-        self.access_keys.append(AccessKey(credentials, time.monotonic(), is_spared=not self.access_keys))
+        self.access_keys.append(TrackedAccessKey(credentials, time.monotonic(), is_spared=not self.access_keys))
         if active:
             await client.deactivate_access_key(access_key_id=active[0].credentials.access_key_id)
             active[0].deactivated = active[0].deactivated or time.monotonic()
@@ -139,7 +139,7 @@ class DisasterLoad:
         self.access_keys.clear()
         return losses
 
-    async def _compare_key(self, client: KeyClient, key: Key, lost_at: float, losses: Losses) -> None:
+    async def _compare_key(self, client: KeyClient, key: TrackedKey, lost_at: float, losses: Losses) -> None:
         try:
             is_enabled = (await client.describe_key(key_id=key.id)).key_metadata.enabled
         except errors.NotFoundException:

@@ -4,7 +4,7 @@ import json
 import runpy
 import sys
 
-from keycluster.node.system.network import RealNetwork
+from keycluster.node.common.system.network import RealNetwork
 
 if __name__ == "__main__":
     relays, dial = json.loads(sys.argv.pop(1)), RealNetwork.dial_peer

@@ -21,12 +21,12 @@ from cryptography.hazmat.primitives.serialization import (
 
 from tests.support.key_material import material_of
 from tests.support.policy_region import allow, deny, policy
-from tests.support.region.legal_calls import ROOT, Scene, answer
+from tests.support.region.legal_calls import ROOT, CallScene, answer
 from tests.support.usual_requests import FOR_EVER, MESSAGE, P256, fitting_key, import_request, kind_for, new_key
 
 CONNECTS_S_MAX = 30.0
 LINKED = "eu-west-1"
-Story = Callable[[Scene], None]
+Story = Callable[[CallScene], None]
 STORIES: dict[Story, tuple[str, ...]] = {}
 
 
@@ -38,15 +38,15 @@ def _shows(*operations: str) -> Callable[[Story], Story]:
     return enter
 
 
-def _described(scene: Scene, key: str) -> dict[str, Any]:
+def _described(scene: CallScene, key: str) -> dict[str, Any]:
     return scene.kms.describe_key(KeyId=key)["KeyMetadata"]
 
 
-def _encrypting(scene: Scene, key: str) -> str:
+def _encrypting(scene: CallScene, key: str) -> str:
     return answer(scene.kms.encrypt, {"KeyId": key, "Plaintext": MESSAGE})
 
 
-def _opened(scene: Scene, blob: bytes) -> bytes:
+def _opened(scene: CallScene, blob: bytes) -> bytes:
     return scene.kms.decrypt(CiphertextBlob=blob)["Plaintext"]
 
 
@@ -55,7 +55,7 @@ def _public(private_key: Any) -> bytes:
 
 
 @_shows("CreateKey", "DescribeKey", "ListKeys", "UpdateKeyDescription")
-def keys(scene: Scene) -> None:
+def keys(scene: CallScene) -> None:
     key = new_key(scene.ask, Description="first")
     assert key in [listed["KeyArn"] for listed in scene.kms.list_keys(Limit=1_000)["Keys"]]
     assert _described(scene, key)["Description"] == "first"
@@ -64,7 +64,7 @@ def keys(scene: Scene) -> None:
 
 
 @_shows("DisableKey", "EnableKey", "ScheduleKeyDeletion", "CancelKeyDeletion")
-def key_states(scene: Scene) -> None:
+def key_states(scene: CallScene) -> None:
     key = scene.key()
     for operation, code in (
         ("DisableKey", "DisabledException"),
@@ -77,7 +77,7 @@ def key_states(scene: Scene) -> None:
 
 
 @_shows("Encrypt", "Decrypt", "ReEncrypt", "GetKeyLastUsage")
-def encryption(scene: Scene) -> None:
+def encryption(scene: CallScene) -> None:
     kms, key, other = scene.kms, new_key(scene.ask), new_key(scene.ask)
     assert "Operation" not in kms.get_key_last_usage(KeyId=key).get("KeyLastUsage", {})
     blob = kms.encrypt(KeyId=key, Plaintext=MESSAGE)["CiphertextBlob"]
@@ -89,7 +89,7 @@ def encryption(scene: Scene) -> None:
 
 
 @_shows("GenerateDataKey", "GenerateDataKeyWithoutPlaintext", "GenerateRandom")
-def data_keys(scene: Scene) -> None:
+def data_keys(scene: CallScene) -> None:
     made = scene.kms.generate_data_key(KeyId=scene.shared, KeySpec="AES_256")
     assert _opened(scene, made["CiphertextBlob"]) == made["Plaintext"]
     hidden = scene.kms.generate_data_key_without_plaintext(KeyId=scene.shared, KeySpec="AES_256")
@@ -98,7 +98,7 @@ def data_keys(scene: Scene) -> None:
 
 
 @_shows("GenerateDataKeyPair", "GenerateDataKeyPairWithoutPlaintext")
-def data_key_pairs(scene: Scene) -> None:
+def data_key_pairs(scene: CallScene) -> None:
     made = scene.kms.generate_data_key_pair(KeyId=scene.shared, KeyPairSpec=P256)
     assert _opened(scene, made["PrivateKeyCiphertextBlob"]) == made["PrivateKeyPlaintext"]
     for pair in (made, scene.kms.generate_data_key_pair_without_plaintext(KeyId=scene.shared, KeyPairSpec=P256)):
@@ -107,7 +107,7 @@ def data_key_pairs(scene: Scene) -> None:
 
 
 @_shows("PutKeyPolicy", "GetKeyPolicy", "ListKeyPolicies")
-def policies(scene: Scene) -> None:
+def policies(scene: CallScene) -> None:
     key, text = scene.key(), policy(allow("kms:*", ROOT), deny("kms:Encrypt", "*"))
     scene.kms.put_key_policy(KeyId=key, Policy=text)
     assert _encrypting(scene, key) == "AccessDeniedException"
@@ -116,7 +116,7 @@ def policies(scene: Scene) -> None:
 
 
 @_shows("TagResource", "UntagResource", "ListResourceTags")
-def tags(scene: Scene) -> None:
+def tags(scene: CallScene) -> None:
     key, both = scene.key(), [{"TagKey": name, "TagValue": "1"} for name in "ab"]
     scene.kms.tag_resource(KeyId=key, Tags=both)
     scene.kms.untag_resource(KeyId=key, TagKeys=["a"])
@@ -124,7 +124,7 @@ def tags(scene: Scene) -> None:
 
 
 @_shows("CreateAlias", "UpdateAlias", "DeleteAlias", "ListAliases")
-def aliases(scene: Scene) -> None:
+def aliases(scene: CallScene) -> None:
     alias, key = scene.alias(), scene.key()
     assert _described(scene, alias)["KeyId"] == scene.shared
     scene.kms.update_alias(AliasName=alias, TargetKeyId=key)
@@ -134,7 +134,7 @@ def aliases(scene: Scene) -> None:
 
 
 @_shows("CreateGrant", "ListGrants", "ListRetirableGrants", "RetireGrant", "RevokeGrant")
-def grants(scene: Scene) -> None:
+def grants(scene: CallScene) -> None:
     """The key policy allows no one to encrypt, so only a grant can."""
     kms, caller = scene.kms, scene.clients["sts"].get_caller_identity()["Arn"]
     key = new_key(scene.ask, Policy=policy(allow("kms:*Grant*", ROOT)), BypassPolicyLockoutSafetyCheck=True)
@@ -148,7 +148,7 @@ def grants(scene: Scene) -> None:
 
 
 @_shows("EnableKeyRotation", "DisableKeyRotation", "GetKeyRotationStatus", "RotateKeyOnDemand", "ListKeyRotations")
-def rotation(scene: Scene) -> None:
+def rotation(scene: CallScene) -> None:
     kms, key = scene.kms, scene.key()
     kms.enable_key_rotation(KeyId=key, RotationPeriodInDays=90)
     due = kms.get_key_rotation_status(KeyId=key)["NextRotationDate"]
@@ -164,7 +164,7 @@ def rotation(scene: Scene) -> None:
 
 
 @_shows("GetPublicKey", "Sign", "Verify")
-def signatures(scene: Scene) -> None:
+def signatures(scene: CallScene) -> None:
     key = fitting_key(scene.ask, "Sign")
     asked = {"KeyId": key, "Message": MESSAGE, "SigningAlgorithm": "ECDSA_SHA_256"}
     signature = scene.kms.sign(**asked)["Signature"]
@@ -176,7 +176,7 @@ def signatures(scene: Scene) -> None:
 
 
 @_shows("GetParametersForImport", "ImportKeyMaterial", "DeleteImportedKeyMaterial", "GenerateMac", "VerifyMac")
-def imported_mac_key(scene: Scene) -> None:
+def imported_mac_key(scene: CallScene) -> None:
     key, secret = new_key(scene.ask, **kind_for("GenerateMac"), Origin="EXTERNAL"), material_of("HMAC_256")
     scene.kms.import_key_material(**import_request(scene.ask, key, secret), **FOR_EVER)
     asked = {"KeyId": key, "Message": MESSAGE, "MacAlgorithm": "HMAC_SHA_256"}
@@ -189,7 +189,7 @@ def imported_mac_key(scene: Scene) -> None:
 
 
 @_shows("DeriveSharedSecret")
-def key_agreement(scene: Scene) -> None:
+def key_agreement(scene: CallScene) -> None:
     key, peer = fitting_key(scene.ask, "DeriveSharedSecret"), ec.generate_private_key(ec.SECP256R1())
     derived = scene.kms.derive_shared_secret(KeyId=key, KeyAgreementAlgorithm="ECDH", PublicKey=_public(peer))
     public_key = load_der_public_key(scene.kms.get_public_key(KeyId=key)["PublicKey"])
@@ -197,7 +197,7 @@ def key_agreement(scene: Scene) -> None:
 
 
 @_shows("Encapsulate", "Decapsulate")
-def encapsulation(scene: Scene) -> None:
+def encapsulation(scene: CallScene) -> None:
     key = fitting_key(scene.ask, "Encapsulate")
     asked = {"KeyId": key, "EncapsulationAlgorithm": "ML_KEM"}
     made = scene.kms.encapsulate(**asked)
@@ -214,7 +214,7 @@ def encapsulation(scene: Scene) -> None:
     "ConnectCustomKeyStore",
     "DisconnectCustomKeyStore",
 )
-def custom_key_stores(scene: Scene) -> None:
+def custom_key_stores(scene: CallScene) -> None:
     """Replaces the account's store with a new one. Its first password is wrong, so the update must take effect."""
     kms, hsm = scene.kms, scene.region.read()["hsm"]
     old = {"CustomKeyStoreId": the_store(scene)["CustomKeyStoreId"]}
@@ -234,7 +234,7 @@ def custom_key_stores(scene: Scene) -> None:
 
 
 @_shows("ReplicateKey", "UpdatePrimaryRegion")
-def multi_region_keys(scene: Scene) -> None:
+def multi_region_keys(scene: CallScene) -> None:
     other = scene.region.boto3(scene.region.nodes(LINKED)[0], region_name=LINKED)
     key = scene.kms.create_key(MultiRegion=True)["KeyMetadata"]["KeyId"]
     blob = {"CiphertextBlob": scene.kms.encrypt(KeyId=key, Plaintext=MESSAGE)["CiphertextBlob"]}
@@ -253,12 +253,12 @@ def multi_region_keys(scene: Scene) -> None:
     assert answer(scene.kms.rotate_key_on_demand, {"KeyId": key}) == "UnsupportedOperationException"
 
 
-def the_store(scene: Scene) -> dict[str, Any]:
+def the_store(scene: CallScene) -> dict[str, Any]:
     [store] = scene.kms.describe_custom_key_stores()["CustomKeyStores"]
     return store
 
 
-def store_request(scene: Scene, name: str) -> dict[str, str]:
+def store_request(scene: CallScene, name: str) -> dict[str, str]:
     """Returns a request for a store on the region's HSM cluster, with a wrong password for `kmsuser`."""
     hsm = scene.region.read()["hsm"]
     return {
@@ -269,7 +269,7 @@ def store_request(scene: Scene, name: str) -> dict[str, str]:
     }
 
 
-def connect(scene: Scene) -> str:
+def connect(scene: CallScene) -> str:
     """Connects the store and returns the resulting connection state."""
     scene.kms.connect_custom_key_store(CustomKeyStoreId=the_store(scene)["CustomKeyStoreId"])
     deadline = time.monotonic() + CONNECTS_S_MAX

@@ -25,11 +25,11 @@ from keycluster.cluster.schema.region.rotation import AuthorityRecord
 from keycluster.cluster.state_machine.sealed_rows import import_meta, token_meta
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.wire.frames import session_key
+from keycluster.node.common.seals.sealing import Seal, SealTag, open_bytes
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.system.environment import real_environment
 from keycluster.node.hsm.config import load_hsm_config
 from keycluster.node.hsm.state.secrets import TOKEN_FOLDER, open_hsm_secrets
-from keycluster.node.seals.sealing import Seal, SealTag, open_bytes
-from keycluster.node.seals.source import open_seal
-from keycluster.node.system.environment import real_environment
 from keycluster.simulations.checkers.secrets import HALF_BYTES, forms, scalar_of
 from tests.support.region.node_disk import NodeDisk
 

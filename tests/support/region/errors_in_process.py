@@ -20,11 +20,11 @@ from keycluster.cluster.schema.key_stores.stores import UpdateCustomKeyStore
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.consensus.interface import NoLeader
+from keycluster.node.kms.upkeep.consensus.interface import NoLeader
 from tests.support.context_on_memory import REGION
 from tests.support.kinds_region import KindsRegion
-from tests.support.node.api.aws_clients import newest_region, served
-from tests.support.node.api.region import ACCESS_KEY, SECRET, Region
+from tests.support.node.kms.serving.api.aws_clients import newest_region, served
+from tests.support.node.kms.serving.api.region import ACCESS_KEY, SECRET, ServingRegion
 from tests.support.region.legal_calls import Members
 from tests.support.region.modelled_errors import Pair
 from tests.support.store_machine import CLUSTER, OTHER_CLUSTER, StoreMachine, new_store, registration
@@ -80,7 +80,7 @@ def with_a_bug(requests: dict[str, Members]) -> Iterator[Pair]:
     return _server_errors(region, requests)
 
 
-def _server_errors(region: Region, requests: dict[str, Members]) -> Iterator[Pair]:
+def _server_errors(region: ServingRegion, requests: dict[str, Members]) -> Iterator[Pair]:
     """Sends the requests with botocore, which must see HTTP 500 in order to retry."""
 
     def refused(kms: Any, operation: str) -> Pair:

@@ -11,14 +11,14 @@ from keycluster import Credentials, KeyClient, errors, read_endpoints
 from keycluster.cluster.crypto.recovery_key_id import recovery_key_id
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm_clusters import Hsm
-from keycluster.node.identity import pki
-from keycluster.node.identity.recovery_key import derive_recovery_key
-from keycluster.node.membership.join_token import parse_join_token
-from keycluster.node.system.environment import RealEntropy
+from keycluster.node.common.identity import pki
+from keycluster.node.common.identity.recovery_key import derive_recovery_key
+from keycluster.node.common.system.environment import RealEntropy
+from keycluster.node.kms.upkeep.membership.join_token import parse_join_token
 from tests.support.key_material import RSA_AES, prepared_import, wrap
 from tests.support.link_offers import made_up_offer
 from tests.support.ports import free_port
-from tests.support.region import every_account_write, every_iam_write
+from tests.support.region import every_account_write, every_certificate_write, every_iam_write, every_operator_write
 from tests.support.token_issuer import AUDIENCE, TokenIssuer, key_set
 
 ACCOUNT, GUEST = "777788889999", "444455556666"
@@ -54,7 +54,7 @@ ENCRYPTS = policy(allow("kms:Encrypt"))
 BY_TAG = policy(allow("kms:Encrypt", Condition={"StringEquals": {"aws:ResourceTag/team": "red"}}))
 
 
-class Scene:
+class WriteScene:
     """Holds the credentials and ids. `endpoints` is the file of whichever region runs."""
 
     def __init__(self, endpoints: Path) -> None:
@@ -62,6 +62,7 @@ class Scene:
         self.credentials: dict[str, Credentials] = {}
         self.keys: dict[str, str] = {}
         self.grants: dict[str, str] = {}
+        self.certificates = every_certificate_write.CertificateScene()
 
     def client(self, who="operator"):
         found = read_endpoints(self.endpoints)
@@ -84,10 +85,12 @@ class Scene:
             for region in ("kept", "unlinked"):
                 await operator.offer_region_link(peer_region=region, accounts=[ACCOUNT, GUEST])
             self.unreachable_key = await every_account_write.set_up(operator)
+            await every_operator_write.set_up(operator)
         async with self.client("root") as root:
             await self._set_up_identities(root.iam)
             await every_iam_write.set_up(root.iam, ACCOUNT)
             await self._set_up_keys(root)
+            await self.certificates.set_up(root)
 
     async def _set_up_identities(self, iam):
         for user in (*USERS, *every_iam_write.USERS):
@@ -132,10 +135,12 @@ class Scene:
         async with self.client() as operator, self.client("root") as root:
             await self._write_as_operator(operator)
             await every_account_write.write(operator, self.unreachable_key)
+            await every_operator_write.write(operator, self.endpoints)
             await self._write_keys(root)
             await self._write_identities(root)
             await every_iam_write.write(root.iam, ACCOUNT)
             await self._write_key_stores(root)
+            await self.certificates.write(root)
 
     async def _write_as_operator(self, operator):
         await operator.replay_revocation(kind="DisableKey", target="no-such-key")
@@ -155,6 +160,7 @@ class Scene:
         await operator.update_region_link(peer_region="kept", remove_accounts=[GUEST])
         await operator.remove_region_link(peer_region="unlinked")
         await operator.set_account_quota(account=ACCOUNT, keys_max=1234)
+        await operator.set_default_rate_limit(calls_per_second=100_000)
         token = (await operator.issue_join_token(az="room-a", role="learner")).token
         await operator.revoke_join_token(token_id=parse_join_token(token).token_id.hex())
         await operator.transfer_leadership(node_id=(await operator.node_status()).leader)
@@ -189,6 +195,9 @@ class Scene:
         await root.enable_key_rotation(key_id=keys["plain"])
         await root.disable_key_rotation(key_id=keys["plain"])
         await root.rotate_key_on_demand(key_id=keys["plain"])
+        first = (await root.list_key_materials(key_id=keys["plain"])).materials[0].key_material_id
+        await root.disable_key_material(key_id=keys["plain"], key_material_id=first, accept_recent_use=True)
+        await root.enable_key_material(key_id=keys["plain"], key_material_id=first)
         await root.delete_imported_key_material(key_id=keys["imported"])
         given = await root.get_parameters_for_import(
             key_id=keys["expiring"], wrapping_algorithm=RSA_AES, wrapping_key_spec="RSA_2048"

@@ -18,12 +18,12 @@ import msgspec
 from msgspec.structs import replace
 from obstore.store import S3Store
 
-from keycluster.node.audit.frames import encode_frame
-from keycluster.node.audit.packing import PackRequest, pack
-from keycluster.node.audit.record import AuditRecord
-from keycluster.node.audit.summaries import layout
-from keycluster.node.audit.summaries.builder import DAY_S, DaySummaryBuilder
-from keycluster.node.audit.summaries.content import (
+from keycluster.node.kms.audit.frames import encode_frame
+from keycluster.node.kms.audit.packing import PackRequest, pack
+from keycluster.node.kms.audit.record import AuditRecord
+from keycluster.node.kms.audit.summaries import layout
+from keycluster.node.kms.audit.summaries.builder import DAY_S, DaySummaryBuilder
+from keycluster.node.kms.audit.summaries.content import (
     CoveredFile,
     Header,
     Section,
@@ -32,9 +32,9 @@ from keycluster.node.audit.summaries.content import (
     compressed_line,
     decode_summary,
 )
-from keycluster.node.audit.summaries.positions import ChainRange
-from keycluster.node.audit_tools.reading.summaries import Summary
-from keycluster.node.audit_tools.summarising import APART_BYTES
+from keycluster.node.kms.audit.summaries.positions import ChainRange
+from keycluster.trail.reading.summaries import Summary
+from keycluster.trail.summarising import APART_BYTES
 from tests.support.integrations.minio import PASSWORD, USER
 from tests.support.region.company_trail import BUCKET, CALLS_A_FILE, NODES, REGION, SLOT_S, SLOTS_A_DAY
 

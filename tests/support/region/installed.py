@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.paths import TESTS
 
-SOURCES = TESTS / "region/sdks"
+SOURCES = TESTS / "region/clients/sdks"
 INSTALLED = Path(__file__).parents[3] / ".sdks"
 INSTALL_S_MAX = 900
 NPM = "npm install --silent --no-package-lock --no-audit --no-fund --no-update-notifier --ignore-scripts"

@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 from keycluster.cluster.types import SECOND
-from keycluster.node.audit.record import VERSION, AuditRecord, RecordedCaller, RequestOrigin
+from keycluster.node.kms.audit.record import VERSION, AuditRecord, RecordedCaller, RequestOrigin
 from keycluster.simulations.benchmarks.trail_search import REGION, deliver
 
 NODES = ("a", "b", "c")

@@ -48,7 +48,7 @@ def answer(call: Callable[..., Any], members: Members) -> str:
     return ""
 
 
-class Scene:
+class CallScene:
     """Creates the resources that calls need. `key` and similar methods return a new one each time."""
 
     def __init__(self, region: DevRegion, clients: dict[str, Any], *, role: str, web_role: str, token: str) -> None:
@@ -129,7 +129,7 @@ TRUST = trust_policy({"AWS": ROOT})
 KEY_POLICY = policy(allow("kms:*", ROOT))
 
 
-def _create_grant(scene: Scene) -> list[Call]:
+def _create_grant(scene: CallScene) -> list[Call]:
     grant = {
         "KeyId": scene.shared,
         "GranteePrincipal": ROOT,
@@ -149,7 +149,7 @@ def _create_grant(scene: Scene) -> list[Call]:
     return [(grant, ""), (grant | {"DryRun": True}, DRY_RUN), (of_service, "")]
 
 
-def _create_key(_scene: Scene) -> list[Call]:
+def _create_key(_scene: CallScene) -> list[Call]:
     key = {
         "Policy": KEY_POLICY,
         "Description": "größe",
@@ -165,14 +165,14 @@ def _create_key(_scene: Scene) -> list[Call]:
     return [(key, ""), ({"KeySpec": "SYMMETRIC_DEFAULT"}, ""), (in_store, NOT_FOUND), (external, UNSUPPORTED)]
 
 
-def _decrypt(scene: Scene) -> list[Call]:
+def _decrypt(scene: CallScene) -> list[Call]:
     key, blob = {"KeyId": scene.arn}, {"CiphertextBlob": scene.blob(), "EncryptionContext": CONTEXT}
     whole = {**key, **blob, "GrantTokens": ["any"], "EncryptionAlgorithm": SYMMETRIC}
     by_key = {**key, "DryRun": True, "DryRunModifiers": ["IGNORE_CIPHERTEXT"]}
     return [(blob, ""), (whole, ""), (by_key, DRY_RUN), (blob | {"Recipient": RECIPIENT}, UNSUPPORTED)]
 
 
-def _re_encrypt(scene: Scene) -> list[Call]:
+def _re_encrypt(scene: CallScene) -> list[Call]:
     members = {
         "CiphertextBlob": scene.blob(),
         "SourceEncryptionContext": CONTEXT,
@@ -187,7 +187,7 @@ def _re_encrypt(scene: Scene) -> list[Call]:
     return [(members, ""), ({**keys, "DryRun": True, "DryRunModifiers": ["IGNORE_CIPHERTEXT"]}, DRY_RUN)]
 
 
-def _encrypt(scene: Scene) -> list[Call]:
+def _encrypt(scene: CallScene) -> list[Call]:
     members = {
         "KeyId": scene.shared,
         "Plaintext": bytes(4_096),
@@ -198,7 +198,7 @@ def _encrypt(scene: Scene) -> list[Call]:
     return [(members, ""), (members | {"DryRun": True}, DRY_RUN)]
 
 
-def _data_key(scene: Scene) -> list[Call]:
+def _data_key(scene: CallScene) -> list[Call]:
     members = {"KeyId": scene.shared, "EncryptionContext": CONTEXT, "KeySpec": "AES_256", "GrantTokens": ["any"]}
     return [
         (members, ""),
@@ -207,7 +207,7 @@ def _data_key(scene: Scene) -> list[Call]:
     ]
 
 
-def _create_store(scene: Scene) -> list[Call]:
+def _create_store(scene: CallScene) -> list[Call]:
     store = {
         "CustomKeyStoreName": "ours",
         "CustomKeyStoreType": "AWS_CLOUDHSM",
@@ -219,18 +219,18 @@ def _create_store(scene: Scene) -> list[Call]:
     return [(store, "CloudHsmClusterNotFoundException"), (external | XKS, UNSUPPORTED)]
 
 
-def _update_store(_scene: Scene) -> list[Call]:
+def _update_store(_scene: CallScene) -> list[Call]:
     cluster = {"KeyStorePassword": "kmsPswd", "CloudHsmClusterId": "cluster-2a23b4cdefg"}
     store = {"CustomKeyStoreId": NO_STORE}
     return [(store | cluster | {"NewCustomKeyStoreName": "theirs"}, NOT_FOUND), (store | XKS, "ValidationException")]
 
 
-def _retire(scene: Scene) -> list[Call]:
+def _retire(scene: CallScene) -> list[Call]:
     by_id = {"KeyId": scene.arn, "GrantId": scene.grant()["GrantId"]}
     return [({"GrantToken": scene.grant()["GrantToken"]}, ""), (by_id | {"DryRun": True}, DRY_RUN), (by_id, "")]
 
 
-def _revoke(scene: Scene) -> list[Call]:
+def _revoke(scene: CallScene) -> list[Call]:
     by_id = {"KeyId": scene.shared, "GrantId": scene.grant()["GrantId"]}
     return [(by_id | {"DryRun": True}, DRY_RUN), (by_id, "")]
 
@@ -241,29 +241,29 @@ def _page(call: Callable[..., Any], **members: Any) -> Call:
     return {**members, "Limit": 1, "Marker": first["NextMarker"]}, ""
 
 
-def _keys(scene: Scene) -> list[Call]:
+def _keys(scene: CallScene) -> list[Call]:
     scene.key()
     return [_page(scene.kms.list_keys, ResourceOwners=["SELF"])]
 
 
-def _rotations(scene: Scene) -> list[Call]:
+def _rotations(scene: CallScene) -> list[Call]:
     key = scene.key()
     for _ in range(2):
         scene.kms.rotate_key_on_demand(KeyId=key)
     return [_page(scene.kms.list_key_rotations, KeyId=key, IncludeKeyMaterial="ALL_KEY_MATERIAL")]
 
 
-def _aliases(scene: Scene) -> list[Call]:
+def _aliases(scene: CallScene) -> list[Call]:
     scene.alias(), scene.alias()
     return [_page(scene.kms.list_aliases, KeyId=scene.shared)]
 
 
-def _tags(scene: Scene) -> list[Call]:
+def _tags(scene: CallScene) -> list[Call]:
     scene.kms.tag_resource(KeyId=scene.shared, Tags=[{"TagKey": key, "TagValue": "1"} for key in "ab"])
     return [_page(scene.kms.list_resource_tags, KeyId=scene.shared)]
 
 
-def _grants(scene: Scene) -> list[Call]:
+def _grants(scene: CallScene) -> list[Call]:
     grants = [scene.grant() for _ in range(2)]
     by_service = {"KeyId": scene.shared, "GranteeServicePrincipal": SERVICE}
     return [
@@ -273,13 +273,13 @@ def _grants(scene: Scene) -> list[Call]:
     ]
 
 
-def _retirable(scene: Scene) -> list[Call]:
+def _retirable(scene: CallScene) -> list[Call]:
     scene.grant(), scene.grant()
     by_service = {"RetiringServicePrincipal": SERVICE}
     return [_page(scene.kms.list_retirable_grants, RetiringPrincipal=ROOT), (by_service, "AccessDeniedException")]
 
 
-def _policies(scene: Scene) -> list[Call]:
+def _policies(scene: CallScene) -> list[Call]:
     """A key has one policy, so no response has a marker."""
     return [
         ({"KeyId": scene.shared, "Limit": 1}, ""),
@@ -287,11 +287,11 @@ def _policies(scene: Scene) -> list[Call]:
     ]
 
 
-def _of_store(_scene: Scene) -> list[Call]:
+def _of_store(_scene: CallScene) -> list[Call]:
     return [({"CustomKeyStoreId": NO_STORE}, NOT_FOUND)]
 
 
-def _of_key(state: str = "Enabled") -> Callable[[Scene], list[Call]]:
+def _of_key(state: str = "Enabled") -> Callable[[CallScene], list[Call]]:
     return lambda scene: [({"KeyId": scene.key(state=state)}, "")]
 
 
@@ -300,7 +300,7 @@ UNSUPPORTED = "UnsupportedOperationException"
 NOT_FOUND = "CustomKeyStoreNotFoundException"
 SYMMETRIC = "SYMMETRIC_DEFAULT"
 
-KMS: dict[str, Callable[[Scene], list[Call]]] = {
+KMS: dict[str, Callable[[CallScene], list[Call]]] = {
     "CancelKeyDeletion": _of_key("PendingDeletion"),
     "ConnectCustomKeyStore": _of_store,
     "CreateAlias": lambda scene: [({"AliasName": scene.name("alias/a/b_"), "TargetKeyId": scene.arn}, "")],

@@ -7,24 +7,24 @@ from typing import Any
 from botocore import xform_name
 
 from tests.support.iam_requests import IAM_REQUESTS, TAGS, WITHOUT_PASSWORD, IamScene
-from tests.support.region.legal_calls import POLICY, TRUST, Call, Members, Scene
+from tests.support.region.legal_calls import POLICY, TRUST, Call, CallScene, Members
 
 _SESSION_POLICIES = {"Policy": POLICY, "PolicyArns": [{"arn": "arn:aws:iam::aws:policy/AdministratorAccess"}]}
 
 
-def _iam_scene(scene: Scene) -> IamScene:
+def _iam_scene(scene: CallScene) -> IamScene:
     return IamScene(lambda name, **fields: getattr(scene.iam, xform_name(name))(**fields), partial(scene.name, "iam-"))
 
 
-def _iam_request(operation: str, scene: Scene) -> list[Call]:
+def _iam_request(operation: str, scene: CallScene) -> list[Call]:
     return [(IAM_REQUESTS[operation](_iam_scene(scene)), "NoSuchEntity" if operation in WITHOUT_PASSWORD else "")]
 
 
-def _create_user(scene: Scene) -> list[Call]:
+def _create_user(scene: CallScene) -> list[Call]:
     return [({"Path": "/team/red/", "UserName": scene.name("user-"), **TAGS, **_iam_scene(scene).boundary()}, "")]
 
 
-def _create_role(scene: Scene) -> list[Call]:
+def _create_role(scene: CallScene) -> list[Call]:
     role = {
         "Path": "/team/red/",
         "RoleName": scene.name("role-"),
@@ -40,35 +40,35 @@ def _page(call: Callable[..., Any], **members: Any) -> list[Call]:
     return [({**members, "MaxItems": 1, "Marker": call(**members, MaxItems=1)["Marker"]}, "")]
 
 
-def _users(scene: Scene) -> list[Call]:
+def _users(scene: CallScene) -> list[Call]:
     scene.user(), scene.user()
     return _page(scene.iam.list_users, PathPrefix="/")
 
 
-def _roles(scene: Scene) -> list[Call]:
+def _roles(scene: CallScene) -> list[Call]:
     scene.role(), scene.role()
     return _page(scene.iam.list_roles, PathPrefix="/")
 
 
-def _user_policies(scene: Scene) -> list[Call]:
+def _user_policies(scene: CallScene) -> list[Call]:
     user = scene.user(policy_name="a")
     scene.iam.put_user_policy(UserName=user, PolicyName="b", PolicyDocument=POLICY)
     return _page(scene.iam.list_user_policies, UserName=user)
 
 
-def _role_policies(scene: Scene) -> list[Call]:
+def _role_policies(scene: CallScene) -> list[Call]:
     role = scene.role(policy_name="a")
     scene.iam.put_role_policy(RoleName=role, PolicyName="b", PolicyDocument=POLICY)
     return _page(scene.iam.list_role_policies, RoleName=role)
 
 
-def _access_keys(scene: Scene) -> list[Call]:
+def _access_keys(scene: CallScene) -> list[Call]:
     user = scene.user()
     scene.access_key(user), scene.access_key(user)
     return _page(scene.iam.list_access_keys, UserName=user)
 
 
-def _access_key(scene: Scene) -> Members:
+def _access_key(scene: CallScene) -> Members:
     user = scene.user()
     return {"UserName": user, "AccessKeyId": scene.access_key(user)}
 
@@ -77,36 +77,36 @@ def _new_policy(owner: Members) -> list[Call]:
     return [(owner | {"PolicyName": "use-keys", "PolicyDocument": POLICY}, "")]
 
 
-def _take_role(scene: Scene) -> list[Call]:
+def _take_role(scene: CallScene) -> list[Call]:
     role = {"RoleArn": scene.role_to_take, "RoleSessionName": "nightly", "DurationSeconds": 900}
     tags = {"Tags": [{"Key": "team", "Value": "red"}], "TransitiveTagKeys": ["team"]}
     return [(role | {"ExternalId": "shared:7"} | _SESSION_POLICIES, ""), (role | tags, "AccessDenied")]
 
 
-def _show_token(scene: Scene) -> list[Call]:
+def _show_token(scene: CallScene) -> list[Call]:
     role = {"RoleArn": scene.web_role, "RoleSessionName": "pod", "DurationSeconds": 900}
     return [(role | {"WebIdentityToken": scene.token} | _SESSION_POLICIES, "")]
 
 
-def _new_provider(scene: Scene) -> Members:
+def _new_provider(scene: CallScene) -> Members:
     lists = {"ClientIDList": ["app"], "ThumbprintList": ["a" * 40], "Tags": [{"Key": "team", "Value": "red"}]}
     return {"Url": f"https://{scene.name('issuer-')}.example/tenant", **lists}
 
 
-def _on_provider(**members: Any) -> Callable[[Scene], list[Call]]:
-    def calls(scene: Scene) -> list[Call]:
+def _on_provider(**members: Any) -> Callable[[CallScene], list[Call]]:
+    def calls(scene: CallScene) -> list[Call]:
         arn = scene.iam.create_open_id_connect_provider(**_new_provider(scene))["OpenIDConnectProviderArn"]
         return [({"OpenIDConnectProviderArn": arn, **members}, "")]
 
     return calls
 
 
-def _deletion(scene: Scene) -> list[Call]:
+def _deletion(scene: CallScene) -> list[Call]:
     task = scene.iam.delete_service_linked_role(RoleName=scene.linked_role())["DeletionTaskId"]
     return [({"DeletionTaskId": task}, "")]
 
 
-IDENTITIES: dict[str, Callable[[Scene], list[Call]]] = {
+IDENTITIES: dict[str, Callable[[CallScene], list[Call]]] = {
     "sts:GetCallerIdentity": lambda _: [({}, "")],
     "sts:AssumeRole": _take_role,
     "sts:AssumeRoleWithWebIdentity": _show_token,

@@ -5,18 +5,27 @@ from collections.abc import Callable
 from hashlib import sha256
 
 from tests.support.key_material import material_of
-from tests.support.region.legal_calls import CONTEXT, DRY_RUN, KEY_POLICY, RECIPIENT, UNSUPPORTED, Call, Members, Scene
+from tests.support.region.legal_calls import (
+    CONTEXT,
+    DRY_RUN,
+    KEY_POLICY,
+    RECIPIENT,
+    UNSUPPORTED,
+    Call,
+    CallScene,
+    Members,
+)
 from tests.support.usual_requests import FOR_EVER, SYMMETRIC, fitting_key, import_request, new_key, usual_request
 
 TOKENS = {"GrantTokens": ["any"]}
 
 
-def _usual(scene: Scene, operation: str) -> Members:
+def _usual(scene: CallScene, operation: str) -> Members:
     return usual_request(scene.ask, operation, fitting_key(scene.ask, operation))
 
 
-def _use(operation: str, *, has_recipient: bool = False, **more: object) -> Callable[[Scene], list[Call]]:
-    def calls(scene: Scene) -> list[Call]:
+def _use(operation: str, *, has_recipient: bool = False, **more: object) -> Callable[[CallScene], list[Call]]:
+    def calls(scene: CallScene) -> list[Call]:
         members = _usual(scene, operation) | TOKENS | more
         for_enclave = [(members | {"Recipient": RECIPIENT}, UNSUPPORTED)] if has_recipient else []
         return [(members, ""), (members | {"DryRun": True}, DRY_RUN), *for_enclave]
@@ -24,8 +33,8 @@ def _use(operation: str, *, has_recipient: bool = False, **more: object) -> Call
     return calls
 
 
-def _signing(operation: str) -> Callable[[Scene], list[Call]]:
-    def calls(scene: Scene) -> list[Call]:
+def _signing(operation: str) -> Callable[[CallScene], list[Call]]:
+    def calls(scene: CallScene) -> list[Call]:
         of_message = _use(operation, MessageType="RAW")(scene)
         members = of_message[0][0]
         return [*of_message, (members | {"Message": sha256(members["Message"]).digest(), "MessageType": "DIGEST"}, "")]
@@ -33,11 +42,11 @@ def _signing(operation: str) -> Callable[[Scene], list[Call]]:
     return calls
 
 
-def _material_id(scene: Scene, key: str) -> str:
+def _material_id(scene: CallScene, key: str) -> str:
     return scene.kms.describe_key(KeyId=key)["KeyMetadata"]["CurrentKeyMaterialId"]
 
 
-def _import(scene: Scene) -> list[Call]:
+def _import(scene: CallScene) -> list[Call]:
     first = import_request(scene.ask, new_key(scene.ask, Origin="EXTERNAL"), material_of(SYMMETRIC))
     new = {
         "ImportType": "NEW_KEY_MATERIAL",
@@ -50,12 +59,12 @@ def _import(scene: Scene) -> list[Call]:
     return [(first | new, ""), (again | existing | FOR_EVER, "")]
 
 
-def _delete_material(scene: Scene) -> list[Call]:
+def _delete_material(scene: CallScene) -> list[Call]:
     members = _usual(scene, "DeleteImportedKeyMaterial")
     return [(members | {"KeyMaterialId": _material_id(scene, members["KeyId"])}, "")]
 
 
-def _replicate(scene: Scene) -> list[Call]:
+def _replicate(scene: CallScene) -> list[Call]:
     replica = {
         "Policy": KEY_POLICY,
         "BypassPolicyLockoutSafetyCheck": True,
@@ -65,11 +74,11 @@ def _replicate(scene: Scene) -> list[Call]:
     return [(_on_multi_region_key(scene, "ReplicateKey") | replica, "")]
 
 
-def _on_multi_region_key(scene: Scene, operation: str) -> Members:
+def _on_multi_region_key(scene: CallScene, operation: str) -> Members:
     return usual_request(scene.ask, operation, new_key(scene.ask, MultiRegion=True))
 
 
-KINDS: dict[str, Callable[[Scene], list[Call]]] = {
+KINDS: dict[str, Callable[[CallScene], list[Call]]] = {
     "Decapsulate": _use("Decapsulate"),
     "DeleteImportedKeyMaterial": _delete_material,
     "DeriveSharedSecret": _use("DeriveSharedSecret", has_recipient=True),

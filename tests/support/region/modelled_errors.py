@@ -16,7 +16,7 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from tests.support.key_material import material_of
 from tests.support.policy_region import allow, policy
 from tests.support.region.done_work import connect, store_request, the_store
-from tests.support.region.legal_calls import NO_STORE, RECIPIENT, ROOT, Members, Scene, answer
+from tests.support.region.legal_calls import NO_STORE, RECIPIENT, ROOT, CallScene, Members, answer
 from tests.support.usual_requests import (
     FOR_EVER,
     IMPORTING,
@@ -32,7 +32,7 @@ from tests.support.usual_requests import (
 
 Pair = tuple[str, str]
 """An operation and an error code."""
-Rule = Callable[[Scene, str], Members]
+Rule = Callable[[CallScene, str], Members]
 """Returns a request of the operation that gets the rule's error."""
 
 MODEL = botocore.session.get_session().get_service_model("kms")
@@ -48,7 +48,7 @@ def why_not(operation: str, code: str) -> str:
     if code.startswith("Xks"):
         return "external key stores are refused as unsupported"
     if (operation, code) in _WITH_REPLICAS:
-        return "it needs a replica in a certain state: tests/node/multi_region provokes it"
+        return "it needs a replica in a certain state: tests/node/kms/upkeep/multi_region provokes it"
     if code == "InvalidGrantTokenException" and operation != "RetireGrant":
         return "a grant counts at every node when CreateGrant returns, so tokens aren't read"
     if code == "KMSInvalidStateException" and known.key_states is KeyStates.ANY:
@@ -76,7 +76,7 @@ _REASONS = {
 }
 
 
-def _usual(scene: Scene, operation: str) -> Members:
+def _usual(scene: CallScene, operation: str) -> Members:
     if OPERATIONS[operation].key_states is None:
         return {"ListRetirableGrants": {"RetiringPrincipal": ROOT}, "GenerateRandom": {"NumberOfBytes": 8}}.get(
             operation, {}
@@ -89,7 +89,7 @@ def _with(**members: Any) -> Rule:
 
 
 def _after(change: str) -> Rule:
-    def rule(scene: Scene, operation: str) -> Members:
+    def rule(scene: CallScene, operation: str) -> Members:
         key = fitting_key(scene.ask, operation)
         request = usual_request(scene.ask, operation, key)
         if operation != "CancelKeyDeletion":  # That operation is the one that fails on an enabled key.
@@ -99,19 +99,19 @@ def _after(change: str) -> Rule:
     return rule
 
 
-def _not_found(scene: Scene, operation: str) -> Members:
+def _not_found(scene: CallScene, operation: str) -> Members:
     if operation == "DeleteAlias":
         return {"AliasName": "alias/none"}
     return naming(_usual(scene, operation), NO_KEY)
 
 
-def _invalid_arn(scene: Scene, operation: str) -> Members:
+def _invalid_arn(scene: CallScene, operation: str) -> Members:
     if operation == "ListRetirableGrants":
         return {"RetiringPrincipal": "nobody"}
     return naming(_usual(scene, operation), "arn:aws:kms:nonsense")
 
 
-def _other_usage(scene: Scene, operation: str) -> Members:
+def _other_usage(scene: CallScene, operation: str) -> Members:
     unfit = scene.shared if operation in KINDS else new_key(scene.ask, **kind_for("Sign"))
     request = naming(_usual(scene, operation), unfit)
     if operation in ("Decrypt", "ReEncrypt"):  # A real blob would name another key, and that error is reported first.
@@ -120,7 +120,7 @@ def _other_usage(scene: Scene, operation: str) -> Members:
     return request
 
 
-def _unsupported(scene: Scene, operation: str) -> Members:
+def _unsupported(scene: CallScene, operation: str) -> Members:
     request = _usual(scene, operation)
     if operation in (*IMPORTING, "GetPublicKey", *MULTI_REGION):
         return naming(request, scene.shared)
@@ -137,23 +137,23 @@ def _unsupported(scene: Scene, operation: str) -> Members:
 
 
 def _cut(member: str) -> Rule:
-    def rule(scene: Scene, operation: str) -> Members:
+    def rule(scene: CallScene, operation: str) -> Members:
         request = _usual(scene, operation)
         return request | {member: request[member][:-1]}
 
     return rule
 
 
-def _invalid_ciphertext(scene: Scene, operation: str) -> Members:
+def _invalid_ciphertext(scene: CallScene, operation: str) -> Members:
     members = {"Decapsulate": "SharedSecretCiphertextBlob", "ImportKeyMaterial": "EncryptedKeyMaterial"}
     return _cut(members.get(operation, "CiphertextBlob"))(scene, operation)
 
 
-def _other_material(scene: Scene, operation: str) -> Members:
+def _other_material(scene: CallScene, operation: str) -> Members:
     return import_request(scene.ask, fitting_key(scene.ask, operation), material_of(SYMMETRIC, 1)) | FOR_EVER
 
 
-def _over_limit(scene: Scene, operation: str) -> Members:
+def _over_limit(scene: CallScene, operation: str) -> Members:
     if operation in ("CreateKey", "PutKeyPolicy", "ReplicateKey"):
         return _usual(scene, operation) | {"Policy": policy(allow("kms:*", ROOT)).ljust(limits.POLICY_BYTES_MAX + 1)}
     request = _usual(scene, operation)
@@ -173,12 +173,12 @@ def _over_limit(scene: Scene, operation: str) -> Members:
     return request
 
 
-def _reserved_tag(scene: Scene, operation: str) -> Members:
+def _reserved_tag(scene: CallScene, operation: str) -> Members:
     tags = {"TagKeys": ["aws:a"]} if operation == "UntagResource" else {"Tags": [{"TagKey": "aws:a", "TagValue": ""}]}
     return _usual(scene, operation) | tags
 
 
-def _in_store(scene: Scene) -> Members:
+def _in_store(scene: CallScene) -> Members:
     return {"Origin": "AWS_CLOUDHSM", "CustomKeyStoreId": the_store(scene)["CustomKeyStoreId"]}
 
 
@@ -223,7 +223,7 @@ _TOO_MANY_STORES = "CreateCustomKeyStore", "LimitExceededException"
 BY_RULE = [pair for pair in PAIRS if pair[1] in RULES and not why_not(*pair) and pair != _TOO_MANY_STORES]
 
 
-def errors_of_a_store(scene: Scene) -> Iterator[Pair]:
+def errors_of_a_store(scene: CallScene) -> Iterator[Pair]:
     """Takes the account's store through its states. Afterwards it is disconnected, and has a wrong password."""
     kms, store = scene.kms, the_store(scene)
     store_id = store["CustomKeyStoreId"]

@@ -7,11 +7,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from keycluster.node.config import NodeConfig, load_config
-from keycluster.node.seals.sealing import SEALED_NAME, NodeSecrets, open_secrets
-from keycluster.node.seals.source import open_seal
-from keycluster.node.storage.data_directory import LOG_FOLDER, STATE_FOLDER, Stores, open_stores
-from keycluster.node.system.environment import real_environment
+from keycluster.node.common.seals.sealing import SEALED_NAME, NodeSecrets, open_secrets
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.system.environment import real_environment
+from keycluster.node.kms.config import NodeConfig, load_config
+from keycluster.node.kms.upkeep.data_directory import LOG_FOLDER, STATE_FOLDER, Stores, open_stores
 
 
 @dataclass(frozen=True, slots=True)

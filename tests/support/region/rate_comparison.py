@@ -13,7 +13,7 @@ import msgspec
 from keycluster import SyncKeyClient
 from keycluster.client.credentials import Credentials
 from keycluster.cluster.wire.operations import DecryptRequest, EncryptRequest, GenerateDataKeyRequest
-from keycluster.node.identity.session_token import is_temporary, session_token
+from keycluster.node.kms.upkeep.identity.session_token import is_temporary, session_token
 from keycluster.simulations.benchmarks.light import Connection, connect, count_frame_replies, count_http_responses
 from keycluster.simulations.benchmarks.processes import Region, processor_seconds
 from keycluster.simulations.benchmarks.ready_made import PLAINTEXT, aws_request, logged_in, native_frame

@@ -2,7 +2,7 @@
 
 import runpy
 
-from keycluster.node.system import hardening
+from keycluster.node.common.system import hardening
 
 if __name__ == "__main__":
     hardening._forbid_core_dumps = lambda: None

@@ -28,7 +28,7 @@ READY_S_MAX = 120.0
 
 
 @dataclass(slots=True)
-class Pod:
+class BurstPod:
     endpoint: str
     token: str
     seconds: float = 0.0
@@ -46,15 +46,17 @@ def avoid_cores_of_pods() -> None:
     os.sched_setaffinity(0, cores[: max(1, len(cores) // 2)])
 
 
-def failed_attempts(pods: list[Pod]) -> Counter[str]:
+def failed_attempts(pods: list[BurstPod]) -> Counter[str]:
     return Counter(code for pod in pods for code in pod.failed_attempts)
 
 
 @contextmanager
-def ready_pods(region: DevRegion, role: str, tokens: list[str], retry_mode: str) -> Iterator[Callable[[], list[Pod]]]:
+def ready_pods(
+    region: DevRegion, role: str, tokens: list[str], retry_mode: str
+) -> Iterator[Callable[[], list[BurstPod]]]:
     """Prepares a pod for each token, spread over the nodes. Yields a function that starts them and waits for them."""
     nodes, context = region.nodes(), multiprocessing.get_context("fork")
-    pods = [Pod(nodes[number % len(nodes)].aws, token) for number, token in enumerate(tokens)]
+    pods = [BurstPod(nodes[number % len(nodes)].aws, token) for number, token in enumerate(tokens)]
     barrier = context.Barrier(PROCESSES + 1, timeout=READY_S_MAX)
     with ProcessPoolExecutor(PROCESSES, context, initializer=_inherit, initargs=(barrier,)) as pool:
         shares = [
@@ -62,7 +64,7 @@ def ready_pods(region: DevRegion, role: str, tokens: list[str], retry_mode: str)
             for number in range(PROCESSES)
         ]
 
-        def start() -> list[Pod]:
+        def start() -> list[BurstPod]:
             barrier.wait()
             return [pod for share in shares for pod in share.result()]
 
@@ -81,7 +83,7 @@ def _inherit(barrier: Any) -> None:
     _barrier = barrier
 
 
-def _run_pods(pods: list[Pod], role: str, ca_file: str, retry_mode: str) -> list[Pod]:
+def _run_pods(pods: list[BurstPod], role: str, ca_file: str, retry_mode: str) -> list[BurstPod]:
     session, began = boto3.Session(), 0.0
     config = Config(signature_version=UNSIGNED, retries={"mode": retry_mode})
 
@@ -93,7 +95,7 @@ def _run_pods(pods: list[Pod], role: str, ca_file: str, retry_mode: str) -> list
 
     ready = threading.Barrier(len(pods), action=wait_for_start, timeout=READY_S_MAX)
 
-    def run(pod: Pod, client: Any) -> None:
+    def run(pod: BurstPod, client: Any) -> None:
         def before_send(**_: Any) -> None:
             if not pod.failed_attempts:
                 ready.wait()

@@ -45,7 +45,7 @@ MAY_ENCRYPT = {"PolicyName": "own", "PolicyDocument": policy(allow("kms:Encrypt"
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class SoakCaller:
     region: DevRegion
     ask: Ask
     """Makes one call, paced and counted. Each call uses another API, node or type of connection than the last."""
@@ -67,7 +67,7 @@ class Caller:
         return ask_on_new_connection(endpoints, operation, **members)
 
 
-Scenario = Callable[[Caller], Iterator[None]]
+Scenario = Callable[[SoakCaller], Iterator[None]]
 
 
 def _wait_until(condition: Callable[[], bool]) -> None:
@@ -77,7 +77,7 @@ def _wait_until(condition: Callable[[], bool]) -> None:
             raise TimeoutError
 
 
-def cryptography(caller: Caller) -> Iterator[None]:
+def cryptography(caller: SoakCaller) -> Iterator[None]:
     ask, key, other = caller.ask, new_key(caller.ask), new_key(caller.ask)
     keys = {operation: fitting_key(ask, operation) for operation in KINDS}
     for operation in ("DataKey", "DataKeyWithoutPlaintext", "DataKeyPair", "DataKeyPairWithoutPlaintext"):
@@ -93,7 +93,7 @@ def cryptography(caller: Caller) -> Iterator[None]:
         yield
 
 
-def reads(caller: Caller) -> Iterator[None]:
+def reads(caller: SoakCaller) -> Iterator[None]:
     key = new_key(caller.ask)
     while True:
         for operation in (
@@ -107,7 +107,7 @@ def reads(caller: Caller) -> Iterator[None]:
         yield
 
 
-def refusals(caller: Caller) -> Iterator[None]:
+def refusals(caller: SoakCaller) -> Iterator[None]:
     """Uses a new name in each call, so that a cache of failed lookups would grow."""
     ask, key = caller.ask, new_key(caller.ask)
     denied = new_key(ask, Policy=policy(allow("kms:*", ROOT), deny("kms:Encrypt", "*")))
@@ -125,7 +125,7 @@ def refusals(caller: Caller) -> Iterator[None]:
         yield
 
 
-def administration(caller: Caller) -> Iterator[None]:
+def administration(caller: SoakCaller) -> Iterator[None]:
     """Takes a new key whenever the last has had all the on-demand rotations that a key may have."""
     ask, other = caller.ask, new_key(caller.ask)
     while True:
@@ -150,7 +150,7 @@ def administration(caller: Caller) -> Iterator[None]:
         ask("ScheduleKeyDeletion", KeyId=key, PendingWindowInDays=7)
 
 
-def large_writes(caller: Caller) -> Iterator[None]:
+def large_writes(caller: SoakCaller) -> Iterator[None]:
     """Fills the Raft log's cache and SQLite's, of 8 MiB each, within the first quarter of an hour.
 
     With small writes alone they would still be filling at the end, which looks like a leak.
@@ -161,7 +161,7 @@ def large_writes(caller: Caller) -> Iterator[None]:
         yield
 
 
-def imported_material(caller: Caller) -> Iterator[None]:
+def imported_material(caller: SoakCaller) -> Iterator[None]:
     ask = caller.ask
     while True:
         key = new_key(ask, Origin="EXTERNAL")
@@ -172,7 +172,7 @@ def imported_material(caller: Caller) -> Iterator[None]:
             yield
 
 
-def users(caller: Caller) -> Iterator[None]:
+def users(caller: SoakCaller) -> Iterator[None]:
     ask, key = caller.ask, new_key(caller.ask)
     while True:
         user = {"UserName": str(uuid4())}
@@ -188,7 +188,7 @@ def users(caller: Caller) -> Iterator[None]:
         yield
 
 
-def sessions(caller: Caller) -> Iterator[None]:
+def sessions(caller: SoakCaller) -> Iterator[None]:
     """Needs the issuer of `TokenIssuer()` to be registered."""
     ask, key, issuer = caller.ask, new_key(caller.ask), TokenIssuer()
 
@@ -214,7 +214,7 @@ def sessions(caller: Caller) -> Iterator[None]:
         yield
 
 
-def multi_region_keys(caller: Caller, rounds_per_key: int = 10) -> Iterator[None]:
+def multi_region_keys(caller: SoakCaller, rounds_per_key: int = 10) -> Iterator[None]:
     ask, linked = caller.ask, read_endpoints(caller.region.endpoints_file, LINKED)
 
     def wait_until_enabled(key: str) -> None:
@@ -241,7 +241,7 @@ def multi_region_keys(caller: Caller, rounds_per_key: int = 10) -> Iterator[None
             yield
 
 
-def custom_key_store(caller: Caller) -> Iterator[None]:
+def custom_key_store(caller: SoakCaller) -> Iterator[None]:
     """Replaces the region's store once, and then uses and reconnects it.
 
     A store with a key can't be deleted for seven days, and an HSM cluster has only one store.

@@ -19,7 +19,7 @@ from botocore.config import Config
 
 from keycluster import AssumeRole, Credentials, SyncKeyClient, WebIdentity
 from tests.support.ports import free_address
-from tests.support.region.machines import Machines
+from tests.support.region.hosts import Hosts
 from tests.support.token_issuer import SUBJECT, URL, TokenIssuer, key_set
 from tests.support.waiting import wait_for
 
@@ -45,7 +45,7 @@ async def _relay(target, reader, writer):
         await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
 
 
-class StandbySites(Machines):
+class StandbySites(Hosts):
     def __init__(self, folder, names):
         """Configures all nodes that will ever run. Those of site `a` join as voters."""
         super().__init__(folder)

@@ -17,7 +17,7 @@ EAST, WEST = "us-east-1", "eu-west-1"
 ACCOUNT = "123456789012"
 
 
-class Site:
+class LinkedSite:
     def __init__(self, dev, admin):
         self.dev, self.admin = dev, admin
         self.file = dev.endpoints_file
@@ -83,7 +83,7 @@ def two_sites(directory, *, east_nodes=1):
         SyncKeyClient.from_endpoints(first.endpoints_file, timeout=60) as first_admin,
         SyncKeyClient.from_endpoints(second.endpoints_file, timeout=60) as second_admin,
     ):
-        east, west = Site(first, first_admin), Site(second, second_admin)
+        east, west = LinkedSite(first, first_admin), LinkedSite(second, second_admin)
         assert east.endpoints.credentials != west.endpoints.credentials
         clients = {site.name: KeyClient(site.endpoints, timeout=60) for site in (east, west)}
         trio.run(lambda: link_regions(clients, new=clients, account=ACCOUNT))

@@ -27,11 +27,7 @@ import trio
 
 from keycluster import Credentials, Endpoints, KeyClient, Tag, errors
 from keycluster.client.endpoints import read_endpoints
-
-try:
-    from keycluster.client.environment import REAL
-except ImportError:  # The released version uses another name.
-    from keycluster.client.surroundings import REAL
+from keycluster.client.environment import REAL
 
 CALL_S_MAX = 15.0
 NODE_BACK_S_MAX = 60.0  # A call pinned to a node waits this long for the node's upgrade.
@@ -70,7 +66,7 @@ class Change:
     answer: Answer
 
 
-class Caller:
+class UpgradeCaller:
     """Makes calls and records their outcomes."""
 
     def __init__(self, client: KeyClient, nodes: list[str], report: Report) -> None:
@@ -101,7 +97,7 @@ class Caller:
 class Story:
     """The life cycle of one key."""
 
-    def __init__(self, caller: Caller, number: int) -> None:
+    def __init__(self, caller: UpgradeCaller, number: int) -> None:
         self._caller = caller
         self._report = caller.report
         self._alias = f"alias/story-{os.getpid()}-{number}"
@@ -265,30 +261,30 @@ class IamStory(Story):
         return [assumed.credentials, token.credentials]
 
     @asynccontextmanager
-    async def _acting_as(self, endpoints: Endpoints, key: Any) -> AsyncIterator[Caller]:
+    async def _acting_as(self, endpoints: Endpoints, key: Any) -> AsyncIterator[UpgradeCaller]:
         credentials = Credentials(key.access_key_id, key.secret_access_key)
         async with connect(dataclasses.replace(endpoints, credentials=credentials)) as client:
-            yield Caller(client, self._caller.nodes, self._report)
+            yield UpgradeCaller(client, self._caller.nodes, self._report)
 
 
 def allowing(**elements: Any) -> str:
     return json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", **elements}]})
 
 
-async def tell_iam_stories(caller: Caller, endpoints: Endpoints, ending: trio.Event) -> None:
+async def tell_iam_stories(caller: UpgradeCaller, endpoints: Endpoints, ending: trio.Event) -> None:
     while not ending.is_set():
         await IamStory(caller, caller.report.iam_stories).tell_at(endpoints)
         caller.report.iam_stories += 1
 
 
-async def tell_stories(caller: Caller, ending: trio.Event) -> None:
+async def tell_stories(caller: UpgradeCaller, ending: trio.Event) -> None:
     while not ending.is_set():
         await Story(caller, caller.report.stories).tell()
         caller.report.stories += 1
         print_report(caller.report)
 
 
-async def work_anywhere(caller: Caller, ending: trio.Event) -> None:
+async def work_anywhere(caller: UpgradeCaller, ending: trio.Event) -> None:
     """Makes calls like an application, which doesn't care which node responds."""
     refusal, made = await caller.ask(None, "create_key", description="0")
     count = 0
@@ -325,7 +321,7 @@ async def run(endpoints_file: str) -> None:
     endpoints = read_endpoints(endpoints_file)
     report, ending = Report(), trio.Event()
     async with connect(endpoints) as client, trio.open_nursery() as nursery:
-        caller = Caller(client, sorted(address.node for address in endpoints.nodes), report)
+        caller = UpgradeCaller(client, sorted(address.node for address in endpoints.nodes), report)
         nursery.start_soon(tell_stories, caller, ending)
         nursery.start_soon(work_anywhere, caller, ending)
         nursery.start_soon(tell_iam_stories, caller, endpoints, ending)

@@ -20,7 +20,7 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import LogIndex
 from keycluster.cluster.wire.admin import NodeStatusResponse
-from keycluster.node.storage.data_directory import LOCK_NAME, Stores
+from keycluster.node.kms.upkeep.data_directory import LOCK_NAME, Stores
 from tests.support.ports import free_port
 from tests.support.processes import start_node
 from tests.support.region.dev_region import HOST

@@ -3,7 +3,7 @@
 import runpy
 import signal
 
-from keycluster.node.storage.store_upkeep import StoreUpkeep
+from keycluster.node.common.storage.store_upkeep import StoreUpkeep
 
 if __name__ == "__main__":
 

@@ -1,40 +1,51 @@
-"""Builds the wheels and the Debian package of this checkout, without the minutes that compiling takes.
+"""Builds the tarball and the Debian package of this checkout, and the packages of the previous release.
 
-`KEYCLUSTER_PACKAGES` names a directory that keeps them from run to run, such as a checkout after `make package`.
+`KEYCLUSTER_PACKAGES` names a directory that keeps them from run to run, such as `dist` after `make package`.
 """
 
-import re
-import shutil
+import os
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
+from typing import NamedTuple
 
-from tests.support.cli.packaging import ROOT, SOURCES
+from tests.support.cli.packaging import ROOT
+from tests.support.released import COMMITS, unpack
 from tests.support.site.kept_directory import kept_directory
 
+HOST_PYTHON = Path(os.environ.get("KEYCLUSTER_HOST_PYTHON") or sys.base_prefix)
+"""The prefix of the Python on which release 0.7.0 runs. It must work on Debian 12, and be outside home directories."""
+NEXT_TARBALL = """
+tar -xf keycluster-*.tar.xz; name=$(echo keycluster-*/); rm keycluster-*.tar.xz
+sed --in-place '0,/^Version: .*/s//&.post1/' "$name"lib/*/site-packages/keycluster-*/METADATA
+printf '01234567%032d' 0 | tee "$name"lib/*/site-packages/keycluster/COMMIT
+tar -cf "${name%/}.tar.xz" "$name"; rm -r "$name"
+"""
+"""Replaces the tarball in a machine's working directory by one of a later release. It skips the compression."""
 
-def build_packages(directory: Path) -> tuple[Path, Path]:
-    """Returns the directory of wheels and the Debian package."""
+
+class Packages(NamedTuple):
+    tarball: Path
+    debian: Path
+
+
+def build_packages(directory: Path) -> Packages:
     with kept_directory("KEYCLUSTER_PACKAGES", directory) as kept:
-        wheels, dist = kept / "wheels", kept / "dist"
-        if not any(dist.glob("*.deb")):
-            pip = ["wheel", "--quiet", "--wheel-dir", wheels, "--require-hashes", "-r", "deploy/extras.lock"]
-            subprocess.run([sys.executable, "-m", "pip", *pip], cwd=ROOT, timeout=600, check=True)
-            build_release(wheels)
-            package = [sys.executable, "-m", "tools.package", "--wheels", wheels, "--to", dist]
-            subprocess.run(package, cwd=ROOT, timeout=600, check=True)
-    return wheels, next(dist.glob("*.deb"))
+        if not any(kept.glob("*.deb")):
+            subprocess.run([sys.executable, "-m", "tools.package", "--to", kept], cwd=ROOT, timeout=900, check=True)
+    return Packages(next(kept.glob("*.tar.xz")), next(kept.glob("*.deb")))
 
 
-def build_release(wheels: Path, suffix: str = "") -> None:
-    """Builds a wheel of this checkout, with `suffix` appended to its version."""
-    with tempfile.TemporaryDirectory() as folder:
-        for name in SOURCES:
-            source, copy = ROOT / name, Path(folder, name)
-            if source.is_dir():
-                shutil.copytree(source, copy, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
-            else:
-                copy.write_text(re.sub(r'^(version = ".+)"$', rf'\g<1>{suffix}"', source.read_text(), flags=re.M))
-        build = f"from setuptools import build_meta; build_meta.build_wheel({str(wheels)!r})"
-        subprocess.run([sys.executable, "-c", build], cwd=folder, capture_output=True, timeout=120, check=True)
+def build_released_packages(directory: Path) -> Path:
+    """Returns a checkout of release 0.7.0 with `wheels` and `dist`, built by its own tools but without compiling."""
+    with kept_directory("KEYCLUSTER_PACKAGES", directory) as kept:
+        if not any((checkout := kept / "released").glob("dist/*.deb")):
+            unpack(COMMITS["0.7.0"], checkout)
+            script = """
+                "$0/bin/python3" -m venv .venv; PATH=.venv/bin:$PATH
+                pip wheel --quiet --wheel-dir wheels --require-hashes --requirement deploy/extras.lock
+                pip wheel --quiet --wheel-dir wheels --no-deps .
+                pip install --quiet --no-index --find-links wheels keycluster
+                python -m tools.package"""
+            subprocess.run(["sh", "-ec", script, HOST_PYTHON], cwd=checkout, timeout=900, check=True)
+    return checkout

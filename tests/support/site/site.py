@@ -18,10 +18,9 @@ from typing import Any
 from tests.support.integrations.minio import PASSWORD, USER
 from tests.support.programs import program
 from tests.support.shown_output import check_shown_output
-from tests.support.site.machine import HOSTS, NETWORK, Machine, Typed
+from tests.support.site.host import HOSTS, NETWORK, SiteHost, Typed
 from tests.support.site.page import PAGES, ROOT, SHARE, TOKEN, blocks, has_place, masked
 from tests.support.waiting import wait_for
-from tools.package import INTERPRETER
 
 HERE = Path(__file__).parent
 LINES_MAX = 60
@@ -40,10 +39,13 @@ rm -f /etc/hosts /etc/resolv.conf /etc/systemd/system/*.wants/{{tangd.socket,hap
 echo "127.0.0.1 localhost\n{NAMES}{NETWORK}.1 tang.example.net" > /etc/hosts
 {NEW_KEY} -subj /CN=company -keyout ca.key -out ca.crt
 cp ca.crt /usr/local/share/ca-certificates; update-ca-certificates
-echo '#!/bin/sh\nPYTHONPATH=/opt/tools exec {INTERPRETER} -m awscli "$@"' > /usr/local/bin/aws
+echo '#!{PYTHON}
+import runpy, sys
+sys.path.insert(0, "/opt/tools")
+runpy.run_module("awscli", run_name="__main__")' > /usr/local/bin/aws
 chmod +x /usr/local/bin/aws
 """
-"""Every machine has the company's names and its CA, and the AWS CLI."""
+"""Every machine has the company's names and its CA, and the AWS CLI, which runs with the package's Python."""
 # In a container, systemd may be unable to raise the limit on locked memory, as the unit asks it to.
 MAY_LOCK_MEMORY = """
 mkdir /etc/systemd/system/keycluster.service.d
@@ -77,14 +79,14 @@ class Section:
         self.commands = 0
         self.last_command_may_fail = False
 
-    def __call__(self, machine: Machine, typed: Typed = (), **variables: str) -> str:
+    def __call__(self, machine: SiteHost, typed: Typed = (), **variables: str) -> str:
         __tracebackhide__ = True  # pytest would show the arguments, including typed secrets.
         self._block = self.left.pop(0)
         shown = self.again(machine, typed, **variables)
         check_shown_output(self._page, self._block, masked(shown))
         return shown
 
-    def again(self, machine: Machine, typed: Typed = (), **variables: str) -> str:
+    def again(self, machine: SiteHost, typed: Typed = (), **variables: str) -> str:
         """Runs the last block once more. It gets only variables that it names, and that the page explains."""
         __tracebackhide__ = True
         where, _, script = self._block.partition("\n")
@@ -119,7 +121,7 @@ def typed_shares(shown: str) -> Typed:
 class Site:
     def __init__(self, directory: Path) -> None:
         self._directory, self._numbers = directory, count()
-        self.machines: dict[str, Machine] = {}
+        self.machines: dict[str, SiteHost] = {}
         self.shares: Typed = ()
         self.keys = 0
         self.variables: dict[str, str] = {}
@@ -128,28 +130,28 @@ class Site:
         self._packaged: list[Path] = []
         """The layers of a new machine, without and with the package installed."""
 
-    def __getitem__(self, host: str) -> Machine:
+    def __getitem__(self, host: str) -> SiteHost:
         return self.machines[host]
 
     @property
-    def desk(self) -> Machine:
+    def desk(self) -> SiteHost:
         return self["desk"]
 
     @property
-    def nodes(self) -> list[Machine]:
+    def nodes(self) -> list[SiteHost]:
         return [machine for host, machine in self.machines.items() if len(host) == 1]
 
     # Machines.
 
-    def _boot(self, host: str, layers: list[Path]) -> Machine:
+    def _boot(self, host: str, layers: list[Path]) -> SiteHost:
         folder = self._directory / f"{next(self._numbers)}-{host}"
-        machine = self.machines[host] = Machine(host, folder, layers=layers, switch=self.machines.get("desk"))
+        machine = self.machines[host] = SiteHost(host, folder, layers=layers, switch=self.machines.get("desk"))
         machine.environment |= self.variables
         if host == "desk":
             machine.environment["KEYCLUSTER_ENDPOINTS"] = "/root/region.json"
         return machine
 
-    def add(self, host: str, *, is_empty: bool = False) -> Machine:
+    def add(self, host: str, *, is_empty: bool = False) -> SiteHost:
         """Boots a new machine. To save time, the package is already installed unless it `is_empty`."""
         return self._boot(host, self._empty if is_empty else self._packaged)
 
@@ -244,7 +246,7 @@ class Site:
         for run, host, token in zip((step, step.again), "bc", TOKEN.findall(shown), strict=True):
             run(self[host], [("join token: ", token), *ACCESS_KEY])
 
-    def join(self, machine: Machine, az: str) -> None:
+    def join(self, machine: SiteHost, az: str) -> None:
         with section("runbook", "Let a machine join") as step:
             step(self.desk, AZ=az)
             shutil.move(self.desk.file("join.token"), machine.file("join.token"))
@@ -258,11 +260,11 @@ class Site:
         self._copy_to_proxy(self.desk)
         self["kms"].run("systemctl restart haproxy")
 
-    def _copy_to_proxy(self, machine: Machine) -> None:
+    def _copy_to_proxy(self, machine: SiteHost) -> None:
         for name in ("haproxy.cfg", "region.ca.pem"):
             shutil.copy(machine.file(name), self["kms"].file("/etc/haproxy"))
 
-    def fetch_endpoints(self, machine: Machine, directory: str = "/root") -> None:
+    def fetch_endpoints(self, machine: SiteHost, directory: str = "/root") -> None:
         for name in ("region.json", "region.ca.pem"):
             shutil.move(machine.file(f"{directory}/{name}"), self.desk.file(name))
         machine.environment.pop("KEYCLUSTER_ENDPOINTS", None)

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from keycluster.node.pkcs11 import softhsm
-from keycluster.node.settings.device import DeviceConfig
+from keycluster.node.common.pkcs11 import softhsm
+from keycluster.node.common.settings.device import DeviceConfig
 from tests.support.node.hsm.token.devices import device_config, device_table, seal_table
 from tests.support.node.hsm.token.tokens import softhsm_or_skip
 from tests.support.stored.stored_region import StoredRegion

@@ -77,8 +77,8 @@ import trio
 from keycluster import Endpoints, KeyClient, errors
 from keycluster.client.credentials import Credentials
 from keycluster.client.endpoints import read_endpoints
-from keycluster.node.config import load_config
 from keycluster.node.hsm.config import load_hsm_config
+from keycluster.node.kms.config import load_config
 from tests.support.paths import TESTS
 from tests.support.processes import ServerProcess, start_node
 from tests.support.waiting import wait_for

@@ -10,6 +10,7 @@ from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import Output
 from keycluster.cli.common.recovery_shares import add_asking_options
 from keycluster.cli.common.trail_files import add_bucket_options
+lazy from keycluster.cli.backup.take_back.steps import take_back
 
 DESCRIPTION: Final = (
     "Lists the keys and materials that a backup or an archive has and the running region lacks, or brings back the "
@@ -51,6 +52,4 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 def _run(options: argparse.Namespace, output: Output) -> None:
     hardened()
-    from keycluster.cli.backup.take_back.steps import take_back
-
     take_back(options, output)

@@ -10,6 +10,7 @@ from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.material_ids import material_digest
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,13 +23,14 @@ class KeyCopy:
     source: str
     keyring: Keyring = field(repr=False)
 
-    def opened(self, material: BackingKey) -> admin.LostMaterial:
+    def opened(self, material: BackingKey, disabled: set[bytes]) -> admin.LostMaterial:
         """Raises `TokenInvalid` or `GenerationUnknown`."""
         return admin.LostMaterial(
             backing_key_id=material.id,
             plaintext=open_backing_key(self.keyring, material.token, token_meta(self.key, material.id)),
             created=material.created,
             rotation=material.rotation.name,
+            is_disabled=material_digest(self.key.key_id, material.id) in disabled or None,
         )
 
 
@@ -78,7 +80,8 @@ class LostKey:
         That includes material that still waited for the archive, since the entry that released it may be the lost one.
         """
         key, use = self.newest.key, self.newest.last_use
-        materials = {one.id: copy.opened(one) for copy in self.copies for one in copy.key.backing_keys}
+        disabled = {one.id for copy in self.copies for one in copy.key.disabled_materials}
+        materials = {one.id: copy.opened(one, disabled) for copy in self.copies for one in copy.key.backing_keys}
         has_policy = not has_default_policy and not self.exists
         return admin.TakeBackKeyRequest(
             key_id=key.key_id,

@@ -29,14 +29,14 @@ from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.versions import KNOWN
-from keycluster.node.archive import names
-from keycluster.node.archive.plan import RestorePlan, Until
-from keycluster.node.archive.reading import fetch_snapshot, named_origin, read_part
-from keycluster.node.archive.replay import Replay, all_keys
-from keycluster.node.archive.timeline import Timeline, follow
-from keycluster.node.backup.format import BackupRefused, head_at_start
-from keycluster.node.backup.state_files import install_backup
-from keycluster.node.identity.recovery_key import OpenRecoveryKey
+from keycluster.node.common.identity.recovery_key import OpenRecoveryKey
+from keycluster.node.kms.upkeep.archive import names
+from keycluster.node.kms.upkeep.archive.plan import RestorePlan, Until
+from keycluster.node.kms.upkeep.archive.reading import fetch_snapshot, named_origin, read_part
+from keycluster.node.kms.upkeep.archive.replay import Replay, all_keys
+from keycluster.node.kms.upkeep.archive.timeline import Timeline, follow
+from keycluster.node.kms.upkeep.backup.format import BackupRefused, head_at_start
+from keycluster.node.kms.upkeep.backup.state_files import install_backup
 
 FOREIGN_HINT: Final = "a key belongs to one region: take it back there, or restore that region and re-encrypt its data"
 

@@ -27,14 +27,14 @@ from keycluster.cluster.environment import Bucket, Environment, ObjectStoreFaile
 from keycluster.cluster.schema.region.public_address import host_and_port
 from keycluster.host.files import read_file
 from keycluster.host.text import read_text
-from keycluster.node.archive.names import REGION_DIRECTORY
-from keycluster.node.config import NodeConfig
-from keycluster.node.membership.joining import JoinFailed, preview_region
-from keycluster.node.settings.addresses import split_address
-from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealConfig, SealKind, reads_credential
-from keycluster.node.startup.findings import Finding, NextStart, warning
-from keycluster.node.startup.stores import REQUEST_S_MAX
-from keycluster.node.system.environment import open_bucket
+from keycluster.node.common.settings.addresses import split_address
+from keycluster.node.common.settings.seals import CREDENTIALS_VARIABLE, SealConfig, SealKind, reads_credential
+from keycluster.node.common.system.environment import open_bucket
+from keycluster.node.kms.config import NodeConfig
+from keycluster.node.kms.startup.findings import Finding, NextStart, warning
+from keycluster.node.kms.startup.stores import REQUEST_S_MAX
+from keycluster.node.kms.upkeep.archive.names import REGION_DIRECTORY
+from keycluster.node.kms.upkeep.membership.joining import JoinFailed, preview_region
 
 CONNECT_S_MAX: Final = 5.0
 LOOKUP_S_MAX: Final = 30.0
@@ -110,8 +110,8 @@ def _check_python() -> Iterator[Finding]:
     """The unit runs this installation, but tools such as pyenv and uv keep their Pythons in a home directory."""
     if hidden := next(filter(is_hidden_from_services, (sys.prefix, sys.base_prefix, sys.executable)), None):
         yield Finding(
-            f"{hidden}: the service can't see home directories or temporary ones: install Keycluster and its Python "
-            "below /usr or /opt"
+            f"{hidden}: the service can't see home directories or temporary ones: use the tarball or the Debian "
+            "package, or install Keycluster and its Python below /usr or /opt"
         )
 
 

@@ -24,15 +24,15 @@ from keycluster.cli.region.setup.config_text import config_text
 from keycluster.cluster.environment import Bucket, Environment
 from keycluster.cluster.region_names import REGION_NAME, REGION_NAME_RULE
 from keycluster.cluster.schema.region.public_address import host_and_port
-from keycluster.node.config import ARCHIVE_DAYS_DEFAULT, NodeConfig, config_of
-from keycluster.node.membership.admission import TOKEN_REFUSED, token_mismatch
-from keycluster.node.membership.join_messages import Preview
-from keycluster.node.membership.join_token import JoinToken, JoinTokenMalformed, parse_join_token
-from keycluster.node.membership.joining import JoinFailed, preview_region
-from keycluster.node.membership.shared_settings import read_shared_settings
-from keycluster.node.settings.addresses import join_address, split_address
-from keycluster.node.settings.toml_file import ConfigError
-from keycluster.node.settings.values import BUCKET_URL, NAME, NAME_TEXT, check_name
+from keycluster.node.common.settings.addresses import join_address, split_address
+from keycluster.node.common.settings.toml_file import ConfigError
+from keycluster.node.common.settings.values import BUCKET_URL, NAME, NAME_TEXT, check_name
+from keycluster.node.kms.config import ARCHIVE_DAYS_DEFAULT, NodeConfig, config_of
+from keycluster.node.kms.upkeep.membership.admission import TOKEN_REFUSED, token_mismatch
+from keycluster.node.kms.upkeep.membership.join_messages import Preview
+from keycluster.node.kms.upkeep.membership.join_token import JoinToken, JoinTokenMalformed, parse_join_token
+from keycluster.node.kms.upkeep.membership.joining import JoinFailed, preview_region
+from keycluster.node.kms.upkeep.membership.shared_settings import read_shared_settings
 
 PORTS: Final = {"peer": 7801, "native": 7802, "aws": 7803}
 METRICS_PORT: Final = 7900

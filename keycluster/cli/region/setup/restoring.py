@@ -20,14 +20,14 @@ from keycluster.cli.region.setup.plan import Plan, merged_config
 from keycluster.cli.region.setup.service import Users
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.records import StateReader
-from keycluster.node.backup.own_keys import cycle_text, find_key
-from keycluster.node.daemon.users import as_editor
-from keycluster.node.membership.shared_settings import FormerSettings
-from keycluster.node.settings.values import BUCKET_URL
-from keycluster.node.startup.files import check_certificate
-from keycluster.node.startup.findings import NextStart
-from keycluster.node.startup.stores import check_stores
-from keycluster.node.system.variables import FILE_NAME, has_credentials, overridden
+from keycluster.node.common.daemon.users import as_editor
+from keycluster.node.common.settings.values import BUCKET_URL
+from keycluster.node.common.system.variables import FILE_NAME, has_credentials, overridden
+from keycluster.node.kms.startup.files import check_certificate
+from keycluster.node.kms.startup.findings import NextStart
+from keycluster.node.kms.startup.stores import check_stores
+from keycluster.node.kms.upkeep.backup.own_keys import cycle_text, find_key
+from keycluster.node.kms.upkeep.membership.shared_settings import FormerSettings
 
 
 @contextmanager

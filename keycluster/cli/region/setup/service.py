@@ -17,13 +17,13 @@ from keycluster.cluster.environment import ROUTE, Disk
 from keycluster.host.dialling import proxy
 from keycluster.host.files import read_file
 from keycluster.host.text import read_text
-from keycluster.node.config import NodeConfig
-from keycluster.node.daemon.service_variables import replace_environment
-from keycluster.node.daemon.users import Identity
-from keycluster.node.seals.programs import HELPER_VARIABLES
-from keycluster.node.settings.seals import CREDENTIALS_VARIABLE, SealKind
-from keycluster.node.startup.systemd import UNITS, is_booted, mount_unit
-from keycluster.node.system.installation import is_packaged
+from keycluster.node.common.daemon.service_variables import replace_environment
+from keycluster.node.common.daemon.users import Identity
+from keycluster.node.common.seals.programs import HELPER_VARIABLES
+from keycluster.node.common.settings.seals import CREDENTIALS_VARIABLE, SealKind
+from keycluster.node.common.system.installation import is_packaged
+from keycluster.node.kms.config import NodeConfig
+from keycluster.node.kms.startup.systemd import UNITS, is_booted, mount_unit
 
 USER: Final = "keycluster"
 UNIT: Final = "keycluster"
@@ -78,12 +78,16 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
         replace_environment(before)
 
 
-def prepare_machine() -> Users:
-    """Creates the node's user and empty directories, unless the package has. Raises CommandFailed."""
+def require_root_and_systemd() -> None:
     if os.geteuid() != 0:
         raise CommandFailed("run this as root", hint="or give --no-service --config FILE --data DIR")
     if not is_booted():
         raise CommandFailed("systemd isn't running", hint="give --no-service, and start the node in your own way")
+
+
+def prepare_machine() -> Users:
+    """Creates the node's user and empty directories, unless the installation has. Raises CommandFailed."""
+    require_root_and_systemd()
     try:
         user = pwd.getpwnam(USER)
     except KeyError:

@@ -11,8 +11,8 @@ from keycluster.cli.common.questions import Dialogue
 from keycluster.cli.common.readiness import check_ready, monitoring_url
 from keycluster.cli.region.setup import service
 from keycluster.cli.region.setup.plan import given_key_files
-from keycluster.node.config import NodeConfig
-from keycluster.node.settings.seals import SealKind
+from keycluster.node.common.settings.seals import SealKind
+from keycluster.node.kms.config import NodeConfig
 
 READY_S_MAX: Final = 120.0
 POLL_S: Final = 0.5

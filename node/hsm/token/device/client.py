@@ -18,6 +18,11 @@ from keycluster.cluster.environment import Disk
 from keycluster.cluster.wire.frames import FrameMalformed, FrameSplitter, frame
 from keycluster.cluster.wire.hsm_device_keys import DEVICE_KEY_REFUSAL, DeviceKey
 from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
+from keycluster.node.common.pkcs11.child import GRACE_S, RECEIVE_BYTES
+from keycluster.node.common.seals.pin_guard import PinGuard
+from keycluster.node.common.seals.sealing import SealError
+from keycluster.node.common.settings.device import DeviceConfig
+from keycluster.node.common.system.helpers import piped_process
 from keycluster.node.hsm.token.device.messages import (
     BATCH_CALLS_MAX,
     CONTENT_BYTES_MAX,
@@ -31,11 +36,6 @@ from keycluster.node.hsm.token.device.messages import (
     Result,
 )
 from keycluster.node.hsm.token.interface import TokenFailed
-from keycluster.node.pkcs11.child import GRACE_S, RECEIVE_BYTES
-from keycluster.node.seals.pin_guard import PinGuard
-from keycluster.node.seals.sealing import SealError
-from keycluster.node.settings.device import DeviceConfig
-from keycluster.node.system.helpers import piped_process
 
 PROGRAM: Final = "keycluster.node.hsm.token.device.worker"
 REJECTED_PIN_NAME: Final = "device-pin-rejected"

@@ -1,6 +1,6 @@
 """The messages between a member and its device's worker process. Each is one frame of msgpack."""
 
-from typing import Final
+from typing import Final, override
 
 from msgspec import Struct
 
@@ -20,6 +20,7 @@ class CbcCall(Struct, frozen=True, array_like=True, tag=1):
     iv: bytes = bytes(16)
     content: bytes = b""
 
+    @override
     def __repr__(self) -> str:
         return f"CbcCall({self.key}, encrypts={self.encrypts}, {len(self.content)} bytes)"
 

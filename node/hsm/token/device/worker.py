@@ -13,6 +13,9 @@ from keycluster.cluster.wire.frames import LENGTH_BYTES, frame
 from keycluster.cluster.wire.hsm_device_keys import DeviceKey
 from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
 from keycluster.cluster.wire.pkcs11 import CKA
+from keycluster.node.common.pkcs11.child import GRACE_S, run_child
+from keycluster.node.common.pkcs11.module import ModuleUnfit, Pkcs11Error
+from keycluster.node.common.pkcs11.user_session import SessionError, UserSession, WrongPin
 from keycluster.node.hsm.token.device.messages import (
     CHECK_BYTES,
     Batch,
@@ -22,9 +25,6 @@ from keycluster.node.hsm.token.device.messages import (
     LogIn,
     Result,
 )
-from keycluster.node.pkcs11.child import GRACE_S, run_child
-from keycluster.node.pkcs11.module import ModuleUnfit, Pkcs11Error
-from keycluster.node.pkcs11.user_session import SessionError, UserSession, WrongPin
 
 CHECK_IV: Final = bytes(range(AES_BLOCK_BYTES))
 CHECK_PLAINTEXT: Final = b"keycluster/device-key/check/0001"

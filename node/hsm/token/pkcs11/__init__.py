@@ -11,5 +11,5 @@ objects.py     keys as token objects, and authentication of the node's own keys
 templates.py   the attributes that keep keys secret
 
 The `application_*.py` modules manage and use crypto users' keys. `oaep.py` adds RSA-OAEP variants that a module lacks.
-`node/pkcs11/` has the bindings.
+`node/common/pkcs11/` has the bindings.
 """

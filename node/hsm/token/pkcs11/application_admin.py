@@ -11,6 +11,8 @@ from typing import Final
 from keycluster.cluster.key_specs import PRIVATE_KEY_BYTES_MAX
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.cluster.wire.pkcs11 import DEVICE_FAULTS, UNSUPPORTED
+from keycluster.node.common.pkcs11.module import Pkcs11Error
+from keycluster.node.common.pkcs11.structures import Mechanism, Mechanisms, Template
 from keycluster.node.hsm.token.interface import (
     IMPORT_REFUSED,
     NO_IMPORT_KEY,
@@ -58,8 +60,6 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     temporary,
 )
 from keycluster.node.hsm.token.public_keys import PublicKey, load_public_key, public_der
-from keycluster.node.pkcs11.module import Pkcs11Error
-from keycluster.node.pkcs11.structures import Mechanism, Mechanisms, Template
 
 _KEY_WRAP_BYTES: Final = 8
 """The bytes that AES key wrap adds."""

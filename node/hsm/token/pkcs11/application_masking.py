@@ -13,14 +13,14 @@ import hmac
 from collections.abc import Callable, Iterator, Mapping
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK
+from keycluster.node.common.pkcs11.module import Pkcs11Error
+from keycluster.node.common.pkcs11.structures import Mechanism, Mechanisms, Template
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenFailed
 from keycluster.node.hsm.token.masking import NOT_ENABLED, MaskingKeyId
 from keycluster.node.hsm.token.pkcs11 import application_templates
 from keycluster.node.hsm.token.pkcs11.application_templates import READABLE_SECRET, TEST_KEY, Family
 from keycluster.node.hsm.token.pkcs11.objects import MARK_BYTES, OpenToken, generation_label
 from keycluster.node.hsm.token.pkcs11.templates import changed, lasting, temporary
-from keycluster.node.pkcs11.module import Pkcs11Error
-from keycluster.node.pkcs11.structures import Mechanism, Mechanisms, Template
 
 type Unwrap = Callable[[Template], int]
 """Unwraps one particular key with the given attributes, and returns its handle."""

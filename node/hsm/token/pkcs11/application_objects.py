@@ -22,6 +22,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from keycluster.cluster.wire.hsm_mechanisms import CURVE_OIDS, Hash, KeyType
 from keycluster.cluster.wire.pkcs11 import CKA
+from keycluster.node.common.pkcs11.module import Pkcs11Error
+from keycluster.node.common.pkcs11.structures import Mechanisms
 from keycluster.node.hsm.token.operation_checks import size_of
 from keycluster.node.hsm.token.pkcs11.application_operations import operate
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_AAD, PROOF_BYTES, OpenToken
@@ -33,8 +35,6 @@ from keycluster.node.hsm.token.public_keys import (
     passes_pairwise_test,
     public_der,
 )
-from keycluster.node.pkcs11.module import Pkcs11Error
-from keycluster.node.pkcs11.structures import Mechanisms
 
 _DIGEST_BYTES: Final = 32
 

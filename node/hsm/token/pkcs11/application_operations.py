@@ -5,13 +5,13 @@ from typing import Final
 
 from keycluster.cluster.wire.hsm_mechanisms import CBC, CTR, USAGES, KeyType, Mechanism, Operation, Usage
 from keycluster.cluster.wire.pkcs11 import CKA, UNSUPPORTED
+from keycluster.node.common.pkcs11.module import Pkcs11Error
+from keycluster.node.common.pkcs11.structures import Mechanisms
 from keycluster.node.hsm.token.interface import CiphertextRefused, MechanismRefused, TokenFailed
 from keycluster.node.hsm.token.operation_checks import OAEP_REFUSED, size_of, verify_mac
 from keycluster.node.hsm.token.pkcs11.application_templates import READABLE_SECRET
 from keycluster.node.hsm.token.pkcs11.oaep import remove_padding
 from keycluster.node.hsm.token.pkcs11.objects import OpenToken
-from keycluster.node.pkcs11.module import Pkcs11Error
-from keycluster.node.pkcs11.structures import Mechanisms
 
 
 def operate(token: OpenToken, key_type: KeyType, key: int, operation: Operation) -> bytes:

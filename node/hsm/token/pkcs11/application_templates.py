@@ -12,6 +12,8 @@ from typing import Final
 
 from keycluster.cluster.wire.hsm_mechanisms import CURVE_OIDS, KeyType
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO
+from keycluster.node.common.pkcs11.attributes import FIXED, KEY_BYTES
+from keycluster.node.common.pkcs11.structures import Mechanism, Template
 from keycluster.node.hsm.token.masking import Purpose
 from keycluster.node.hsm.token.pkcs11.templates import (
     MASKING_ATTRIBUTES,
@@ -22,8 +24,6 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     only_mechanism,
     temporary,
 )
-from keycluster.node.pkcs11.attributes import FIXED, KEY_BYTES
-from keycluster.node.pkcs11.structures import Mechanism, Template
 
 
 class Family(StrEnum):

@@ -5,6 +5,7 @@ from typing import Final
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism
 from keycluster.cluster.wire.pkcs11 import CKR, DEVICE_FAULTS, UNSUPPORTED
+from keycluster.node.common.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyOperation,
@@ -17,7 +18,6 @@ from keycluster.node.hsm.token.pkcs11.application_objects import is_proved
 from keycluster.node.hsm.token.pkcs11.application_operations import operate
 from keycluster.node.hsm.token.pkcs11.messages import Answer, Operate, Refusal
 from keycluster.node.hsm.token.pkcs11.objects import MARK_BYTES, FoundKey, OpenToken, application_label
-from keycluster.node.pkcs11.module import Pkcs11Error
 
 _BAD_CIPHERTEXT: Final = {
     Mechanism.RSA_OAEP: OAEP_REFUSED,

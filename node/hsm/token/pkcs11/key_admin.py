@@ -12,6 +12,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKR, DEVICE_FAULTS
+from keycluster.node.common.pkcs11.attributes import KEY_BYTES
+from keycluster.node.common.pkcs11.module import Pkcs11Error
+from keycluster.node.common.pkcs11.structures import Mechanism, Mechanisms, Template
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenFailed, TokenFull
 from keycluster.node.hsm.token.masking import (
     FIRST_MASKING_KEY,
@@ -59,9 +62,6 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     only_mechanism,
     temporary,
 )
-from keycluster.node.pkcs11.attributes import KEY_BYTES
-from keycluster.node.pkcs11.module import Pkcs11Error
-from keycluster.node.pkcs11.structures import Mechanism, Mechanisms, Template
 
 MASKING_KEY_LABEL: Final = "masking key"
 WRAPPED_KEY_BYTES: Final = KEY_BYTES + 8 + PROOF_BYTES

@@ -4,10 +4,10 @@ import os
 from collections.abc import Iterable
 
 from keycluster.cluster.wire.pkcs11 import CKR
+from keycluster.node.common.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.interface import NONCE_BYTES, TAG_BYTES, CiphertextRefused, TokenError, TokenFailed, Use
 from keycluster.node.hsm.token.pkcs11.messages import Answer, Refusal, UseKeys
 from keycluster.node.hsm.token.pkcs11.objects import OpenToken, TenantKey
-from keycluster.node.pkcs11.module import Pkcs11Error
 
 
 class KeyUser:

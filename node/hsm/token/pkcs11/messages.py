@@ -5,7 +5,7 @@ response is a list of byte strings or errors. If the whole call failed, the list
 """
 
 from collections.abc import Sequence
-from typing import ClassVar, Final
+from typing import ClassVar, Final, override
 
 import msgspec
 from msgspec import Struct
@@ -86,6 +86,7 @@ class MakeToken(Call, frozen=True):
     label: str
     officer_pin: bytes
 
+    @override
     def __repr__(self) -> str:
         return f"MakeToken({self.label!r})"
 
@@ -109,6 +110,7 @@ class CheckPins(Call, frozen=True):
     officer_pin: bytes
     user_pin: bytes
 
+    @override
     def __repr__(self) -> str:
         return f"CheckPins({self.label!r})"
 
@@ -137,6 +139,7 @@ class Probe(Call, frozen=True):
     officer_pin: bytes
     check: str
 
+    @override
     def __repr__(self) -> str:
         return f"Probe({self.check!r})"
 
@@ -161,6 +164,7 @@ class Open(Call, frozen=True):
     officer_pin: bytes = b""
     """The security officer's PIN. Only the key administration process receives it."""
 
+    @override
     def __repr__(self) -> str:
         return f"Open({self.label!r})"
 
@@ -170,6 +174,7 @@ class UseKeys(Call, frozen=True):
 
     uses: tuple[Use, ...]
 
+    @override
     def weight(self) -> int:
         return sum(max(USE_BYTES_MIN, len(use.content) + len(use.aad)) for use in self.uses)
 
@@ -179,6 +184,7 @@ class Operate(Call, frozen=True):
 
     operations: tuple[KeyOperation, ...]
 
+    @override
     def weight(self) -> int:
         return sum(
             max(USE_BYTES_MIN, len(each.operation.data) + len(each.operation.aad))

@@ -23,12 +23,12 @@ from typing import Final
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.cluster.wire.pkcs11 import CKA, CKM, CKR, CKU, TokenFlag
+from keycluster.node.common.pkcs11.module import Module, Pkcs11Error, labelled_slots
+from keycluster.node.common.pkcs11.structures import Mechanism, Mechanisms, Template, Value, encoded_value
+from keycluster.node.common.pkcs11.token_files import TokenFiles
 from keycluster.node.hsm.token.interface import KEY_NAME_BYTES, NONCE_BYTES, TAG_BYTES, KeyMissing, TokenFailed
 from keycluster.node.hsm.token.pkcs11.messages import CheckPins, MakeToken, Open, PinRefused
 from keycluster.node.hsm.token.pkcs11.templates import NEW_TENANT_KEY, changed, temporary
-from keycluster.node.pkcs11.module import Module, Pkcs11Error, labelled_slots
-from keycluster.node.pkcs11.structures import Mechanism, Mechanisms, Template, Value, encoded_value
-from keycluster.node.pkcs11.token_files import TokenFiles
 
 PROOF_BYTES: Final = NONCE_BYTES + TAG_BYTES
 PROOF_AAD: Final = b"keycluster/hsm/proof/1"

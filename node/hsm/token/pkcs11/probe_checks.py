@@ -29,6 +29,10 @@ from keycluster.cluster.wire.hsm_mechanisms import (
     Operation,
 )
 from keycluster.cluster.wire.pkcs11 import CKA, TokenFlag
+from keycluster.node.common.pkcs11.attributes import KEY_BYTES
+from keycluster.node.common.pkcs11.module import Module, Pkcs11Error
+from keycluster.node.common.pkcs11.structures import Mechanisms, Template
+from keycluster.node.common.pkcs11.token_files import TokenFiles
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.token.masking import Purpose
 from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
@@ -61,10 +65,6 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     temporary,
 )
 from keycluster.node.hsm.token.public_keys import CURVES, PublicKey, load_public_key, public_der
-from keycluster.node.pkcs11.attributes import KEY_BYTES
-from keycluster.node.pkcs11.module import Module, Pkcs11Error
-from keycluster.node.pkcs11.structures import Mechanisms, Template
-from keycluster.node.pkcs11.token_files import TokenFiles
 
 ID_BYTES: Final = 84
 LABEL_BYTES: Final = 41

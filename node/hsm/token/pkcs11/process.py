@@ -7,6 +7,8 @@ from typing import Final
 import trio
 
 from keycluster.cluster.wire.frames import FrameSplitter, frame
+from keycluster.node.common.pkcs11.child import GRACE_S, RECEIVE_BYTES
+from keycluster.node.common.system.helpers import piped_process
 from keycluster.node.hsm.token.pkcs11.messages import (
     FRAME_BYTES_MAX,
     Answer,
@@ -15,8 +17,6 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     decode_answers,
     encode,
 )
-from keycluster.node.pkcs11.child import GRACE_S, RECEIVE_BYTES
-from keycluster.node.system.helpers import piped_process
 
 PROGRAM: Final = "keycluster.node.hsm.token.pkcs11.worker"
 

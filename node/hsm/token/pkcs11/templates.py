@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO
-from keycluster.node.pkcs11.attributes import AES, ENCRYPTION_KEY, FIXED, KEY_BYTES, NO_SIGNATURES
-from keycluster.node.pkcs11.structures import Mechanism, Template, Value, encoded_value
+from keycluster.node.common.pkcs11.attributes import AES, ENCRYPTION_KEY, FIXED, KEY_BYTES, NO_SIGNATURES
+from keycluster.node.common.pkcs11.structures import Mechanism, Template, Value, encoded_value
 
 TRANSPORT_KEY_BITS: Final = 3_072
 """The size of the RSA key that brings masking keys to a member: 128 bits of security (NIST SP 800-57, part 1)."""

@@ -13,6 +13,7 @@ All state lives in the token. This module only caches the key names, which it re
 import hmac
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import batched
 from typing import Final
 
 import msgspec
@@ -70,7 +71,6 @@ from keycluster.node.hsm.token.pkcs11.templates import TRANSPORT_KEY_BITS, TRANS
 from keycluster.node.hsm.token.pkcs11.worker_pool import WorkerPool
 from keycluster.node.hsm.token.recovery import load_recovery_key
 
-SECRET_BYTES: Final = 32
 KEYS_MAX: Final = 20_000
 """Maximum tenant keys in a token, and separately the maximum application keys. SoftHSM takes 0.03 ms per stored key to
 find a new one, which is 0.6 s for this many."""
@@ -93,7 +93,7 @@ class ModuleSettings:
     node's own environment."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class TokenSecrets:
     """The credentials for a token. They never leave the node."""
 
@@ -113,9 +113,6 @@ class TokenSecrets:
             return hmac.digest(secret, b"keycluster/hsm/" + name, "sha256")
 
         return cls(part(b"officer")[:16].hex().encode(), part(b"user")[:16].hex().encode(), part(b"mark"))
-
-    def __repr__(self) -> str:
-        return "TokenSecrets()"
 
 
 async def make_token(module: ModuleSettings, secrets: TokenSecrets) -> None:
@@ -151,7 +148,6 @@ class Pkcs11Token:
         module: ModuleSettings,
         secrets: TokenSecrets,
         *,
-        key_users: int = KEY_USERS,
         keys_max: int = KEYS_MAX,
         is_borrowed: bool = False,
     ) -> None:
@@ -171,8 +167,8 @@ class Pkcs11Token:
         for_users = Open(module.path, module.label, secrets.user_pin, secrets.mark_key)
         for_keeper = Open(module.path, module.label, secrets.user_pin, secrets.mark_key, secrets.officer_pin)
         self.keeper = WorkerPool(for_keeper, variables=module.variables, count=1, batches=False)
-        self.key_users = WorkerPool(for_users, variables=module.variables, count=key_users, batches=True)
-        self.application_users = WorkerPool(for_users, variables=module.variables, count=key_users, batches=True)
+        self.key_users = WorkerPool(for_users, variables=module.variables, count=KEY_USERS, batches=True)
+        self.application_users = WorkerPool(for_users, variables=module.variables, count=KEY_USERS, batches=True)
         self.generator = WorkerPool(for_users, variables=module.variables, count=1, batches=False)
         self._is_open = False
 
@@ -269,7 +265,7 @@ class Pkcs11Token:
 
     async def use(self, uses: Sequence[Use]) -> Sequence[bytes | TokenError]:
         known = [index for index, use in enumerate(uses) if use.key in self._names]
-        parts = [known[start : start + USES_AT_ONCE] for start in range(0, len(known), USES_AT_ONCE)]
+        parts = list(batched(known, USES_AT_ONCE))
         asked = [self.key_users.put(UseKeys(tuple(uses[index] for index in part))) for part in parts]
         answers: dict[int, bytes | Refusal] = {}
         for part, ask in zip(parts, asked, strict=True):
@@ -316,7 +312,7 @@ class Pkcs11Token:
     async def operate(self, operations: Sequence[KeyOperation]) -> Sequence[bytes | TokenError]:
         names = self._application_names
         known = [index for index, operation in enumerate(operations) if operation.key in names]
-        parts = [known[start : start + OPERATIONS_AT_ONCE] for start in range(0, len(known), OPERATIONS_AT_ONCE)]
+        parts = list(batched(known, OPERATIONS_AT_ONCE))
         calls = [self.application_users.put(Operate(tuple(operations[index] for index in part))) for part in parts]
         answers: dict[int, bytes | Refusal] = {}
         for part, call in zip(parts, calls, strict=True):

@@ -7,10 +7,13 @@ a freshly loaded module.
 
 import signal
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, BinaryIO, Final
+from typing import BinaryIO, Final
 
 from keycluster.cluster.wire.frames import LENGTH_BYTES, frame
 from keycluster.cluster.wire.pkcs11 import CKR
+from keycluster.node.common.pkcs11.child import run_child
+from keycluster.node.common.pkcs11.module import Module, ModuleUnfit, Pkcs11Error, labelled_slots
+from keycluster.node.common.pkcs11.token_files import TokenFiles
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed, TokenFull
 from keycluster.node.hsm.token.pkcs11.key_admin import KeyAdmin
 from keycluster.node.hsm.token.pkcs11.key_user import KeyUser
@@ -49,14 +52,9 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     encode,
 )
 from keycluster.node.hsm.token.pkcs11.objects import OpenToken, check_pins, make_token
-from keycluster.node.pkcs11.child import run_child
-from keycluster.node.pkcs11.module import Module, ModuleUnfit, Pkcs11Error, labelled_slots
-from keycluster.node.pkcs11.token_files import TokenFiles
-
-if TYPE_CHECKING:  # These import `cryptography`, so a process loads them only when it needs them.
-    from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
-    from keycluster.node.hsm.token.pkcs11.application_user import ApplicationKeyUser
-    from keycluster.node.hsm.token.pkcs11.probe_checks import Checks
+lazy from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
+lazy from keycluster.node.hsm.token.pkcs11.application_user import ApplicationKeyUser
+lazy from keycluster.node.hsm.token.pkcs11.probe_checks import Checks, describe
 
 KEEPER_CALLS: Final[Mapping[type[Call], Callable[..., Answer]]] = {
     HasMaskingKey: KeyAdmin.has_masking_key,
@@ -135,21 +133,15 @@ class Worker:
     def _with_application_keys(self, token: OpenToken, call: Operate | ApplicationKeyCall) -> Answer:
         if isinstance(call, Operate):
             if self._application_user is None:
-                from keycluster.node.hsm.token.pkcs11.application_user import ApplicationKeyUser  # noqa: PLC0415
-
                 self._application_user = ApplicationKeyUser(token)
             return self._application_user.operate_all(call)
         if isinstance(call, ListApplicationKeys) and not token.application_keys():
             return []
         if self._application_admin is None:
-            from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin  # noqa: PLC0415
-
             self._application_admin = ApplicationKeyAdmin(token)
         return self._application_admin.answer(call)
 
     def _probe(self, call: DescribeToken | Probe | EndProbe) -> Answer:
-        from keycluster.node.hsm.token.pkcs11.probe_checks import Checks, describe  # noqa: PLC0415
-
         if isinstance(call, DescribeToken):
             return describe(call)
         if isinstance(call, EndProbe):

@@ -15,7 +15,8 @@ import structlog
 import trio
 
 from keycluster.cluster.backoff import Backoff
-from keycluster.node.concurrency.actors import RESTART_FIRST_S, RESTART_LONGEST_S
+from keycluster.node.common.concurrency.actors import RESTART_FIRST_S, RESTART_LONGEST_S
+from keycluster.node.common.system.helpers import KILLED_WITHIN_S
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.token.pkcs11.messages import Answer, AnyCall, Open, PinRefused, Refusal, values
 from keycluster.node.hsm.token.pkcs11.process import (
@@ -24,7 +25,6 @@ from keycluster.node.hsm.token.pkcs11.process import (
     WorkerProcess,
     worker_process,
 )
-from keycluster.node.system.helpers import KILLED_WITHIN_S
 
 BATCH_BYTES_MAX: Final = 256 << 10
 """Size limit of a batch with more than one call. Larger batches would leave the other workers idle."""

@@ -15,7 +15,7 @@ from keycluster.cluster.schema.keys.states import check_key
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import DryRunOperationException, KmsError
-from keycluster.node.operations.registry import request_type
+from keycluster.node.kms.serving.registry import request_type
 from tests.support.applying_context import ApplyingContext
 from tests.support.cluster.key_state_table import AWS_TABLE as OWN_KEYS
 from tests.support.key_material import material_of

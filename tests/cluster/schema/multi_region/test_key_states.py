@@ -90,7 +90,7 @@ def test_table_has_every_operation_on_a_key():
 @pytest.mark.slow
 @pytest.mark.parametrize(("operation", "state", "mark"), CELLS)
 def test_request_meets_the_cell_of_its_key(operation, state, mark):
-    """The row is edited into each state. tests/node/multi_region/test_protocol.py reaches them by messages."""
+    """The row is edited into each state. The nodes' multi_region/test_protocol.py reaches them by messages."""
     region = KindsRegion()
     ask, kind = in_memory(region), kind_for(operation)
     arn = new_key(ask, **kind, MultiRegion=True, Origin="EXTERNAL" if operation in IMPORTING else "AWS_KMS")

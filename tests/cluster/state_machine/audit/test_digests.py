@@ -5,7 +5,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.audit.digests import (
     AnnouncedFile,
     AnnounceFiles,
@@ -20,9 +19,9 @@ from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.audit.digests import FILES_PER_COMMAND_MAX, FILES_PER_DIGEST_MAX, files_of
 from keycluster.cluster.types import SECOND, ClusterTime
-from keycluster.cluster.versions import KNOWN
 from tests.support.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT
 from tests.support.key_machine import KeyMachine
+from tests.support.newest_machine import NewestMachine
 
 NOBODY_BEFORE = ClusterTime(0)
 
@@ -41,17 +40,7 @@ def file(number: int, account: str = ACCOUNT, **fields: Any) -> AnnouncedFile:
     return replace(made, **fields)
 
 
-class Region(KeyMachine):
-    """A region in the version that has digests."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
-
-    def does(self, *bodies: CommandBody) -> None:
-        for body in bodies:
-            self.ok(body, caller=self.region_speaks)
-
+class DigestMachine(NewestMachine):
     def begun(self) -> DigestRecord:
         begun = load_audit_chain(self.state, ACCOUNT).begun
         assert begun is not None
@@ -71,7 +60,7 @@ def end(digest: DigestRecord) -> EndDigest:
 
 def test_digest_names_what_was_announced_before_it_began() -> None:
     """Later files go into the next digest, which begins where this one ends."""
-    region = Region()
+    region = DigestMachine()
     region.does(AnnounceFiles((file(1), file(2, OTHER_ACCOUNT), file(3))))
     region.pass_time(1.5)
     region.does(begin())
@@ -92,7 +81,7 @@ def test_digest_names_what_was_announced_before_it_began() -> None:
 
 def test_repeated_steps_change_nothing() -> None:
     """Two nodes may take themselves for the leader, and a command may be proposed twice."""
-    region = Region()
+    region = DigestMachine()
     region.does(begin())
     assert Table.AUDIT_CHAINS not in region.rows(), "nothing to name"
     region.does(AnnounceFiles((file(1),)), begin())
@@ -108,7 +97,7 @@ def test_repeated_steps_change_nothing() -> None:
 
 def test_digest_that_cannot_be_stored_begins_anew() -> None:
     """The retry has another end time, and thus another name, and includes the files announced meanwhile."""
-    region = Region()
+    region = DigestMachine()
     region.does(AnnounceFiles((file(1),)), begin())
     taken = region.begun()
     region.does(AnnounceFiles((file(2),)), begin(taken.end))
@@ -118,7 +107,7 @@ def test_digest_that_cannot_be_stored_begins_anew() -> None:
 
 def test_two_digests_in_one_second_have_different_names() -> None:
     """More files than one digest has. The time of the second one is a second later."""
-    region = Region()
+    region = DigestMachine()
     files = tuple(map(file, range(FILES_PER_COMMAND_MAX)))
     region.does(*[AnnounceFiles(files)] * (FILES_PER_DIGEST_MAX // FILES_PER_COMMAND_MAX + 1), begin())
     first = region.begun()
@@ -130,7 +119,7 @@ def test_two_digests_in_one_second_have_different_names() -> None:
 
 def test_first_key_stays() -> None:
     """Signatures of the first one would be worth nothing otherwise."""
-    region = Region()
+    region = DigestMachine()
     region.does(CreateDigestKey(b"first", b"sealed"), CreateDigestKey(b"second", b"sealed"))
     key = load_digest_key(region.state)
     assert key is not None
@@ -156,7 +145,7 @@ def test_first_key_stays() -> None:
 )
 def test_malformed_commands_are_refused(body: CommandBody) -> None:
     """They leave no rows behind."""
-    region = Region()
+    region = DigestMachine()
     before = region.rows() | OF_EVERY_COMMAND
     assert region.code(body, caller=region.region_speaks) == "ValidationException"
     assert region.rows() | OF_EVERY_COMMAND == before
@@ -164,7 +153,7 @@ def test_malformed_commands_are_refused(body: CommandBody) -> None:
 
 def test_region_in_version_1_knows_none_of_this() -> None:
     """Its older members could not apply it. And no caller may do it in any version."""
-    machine, region = KeyMachine(), Region()
+    machine, region = KeyMachine(), DigestMachine()
     for body in (AnnounceFiles((file(1),)), CreateDigestKey(b"p", b"s"), begin(), EndDigest(ACCOUNT, NOW, b"", b"")):
         assert machine.code(body, caller=machine.region_speaks) == "KMSInternalException"
         assert region.code(body) == "AccessDeniedException"

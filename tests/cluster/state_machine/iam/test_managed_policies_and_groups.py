@@ -17,7 +17,7 @@ from keycluster.cluster.schema.iam.attachments import (
     DetachRolePolicy,
     DetachUserPolicy,
 )
-from keycluster.cluster.schema.iam.aws_policies import ALLOWS_NOTHING, BUILT_IN, REVISED
+from keycluster.cluster.schema.iam.aws_policies import ALLOWS_NOTHING, BUILT_IN, REVISED, WITH_CERTIFICATES
 from keycluster.cluster.schema.iam.boundaries import (
     DeleteUserPermissionsBoundary,
     PutRolePermissionsBoundary,
@@ -326,7 +326,9 @@ def test_a_delegate_lets_in_only_the_services_that_it_may(machine):
 # The rest.
 
 
-@pytest.mark.parametrize("document", [*BUILT_IN.values(), *REVISED.values(), ALLOWS_NOTHING])
+@pytest.mark.parametrize(
+    "document", [*BUILT_IN.values(), *REVISED.values(), *WITH_CERTIFICATES.values(), ALLOWS_NOTHING]
+)
 def test_built_in_policies_are_valid(document):
     assert read_new_policy(document, PolicyKind.IDENTITY, KNOWN.newest)
     assert json.loads(document)["Version"] == "2012-10-17"

@@ -3,7 +3,6 @@
 import pytest
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.schema.keys.last_use import KeyUseRecord, NoteKeyUses, load_key_use
 from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, ScheduleKeyDeletion
 from keycluster.cluster.schema.records import Table
@@ -13,20 +12,9 @@ from keycluster.cluster.types import SECOND, ClusterTime, KeyId
 from keycluster.cluster.versions import FIRST, KNOWN
 from tests.support.context_on_memory import ACCOUNT, NOW
 from tests.support.key_machine import KeyMachine, key_id_of
+from tests.support.newest_machine import NewestMachine
 
 EVENT, REQUEST = b"e" * 16, b"r" * 16
-
-
-class Region(KeyMachine):
-    """A region in the version that keeps uses."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
-
-    def does(self, *bodies: CommandBody) -> None:
-        for body in bodies:
-            self.ok(body, caller=self.region_speaks)
 
 
 def use(seconds: float = 0, operation: str = "Encrypt", event: bytes = EVENT, request: bytes = REQUEST) -> KeyUseRecord:
@@ -35,7 +23,7 @@ def use(seconds: float = 0, operation: str = "Encrypt", event: bytes = EVENT, re
 
 def test_newest_use_stays_in_whatever_order_nodes_tell() -> None:
     """Each node knows its own calls only."""
-    region = Region()
+    region = NewestMachine()
     first, second = region.create_key().key_id, region.create_key().key_id
     region.does(NoteKeyUses(((first, use(5, "Decrypt")), (second, use(1)))))
     region.does(NoteKeyUses(((first, use(4)), (second, use(2, "ReEncrypt")))))
@@ -45,7 +33,7 @@ def test_newest_use_stays_in_whatever_order_nodes_tell() -> None:
 
 def test_use_goes_with_its_key() -> None:
     """A later usage report doesn't recreate the row."""
-    region = Region()
+    region = NewestMachine()
     key = region.create_key()
     region.does(NoteKeyUses(((key.key_id, use()),)))
     region.ok(ScheduleKeyDeletion(key.key_id, 7))
@@ -59,7 +47,7 @@ def test_use_goes_with_its_key() -> None:
 
 def test_uses_cost_the_customer_nothing() -> None:
     """Otherwise an account at its quota could have no usage recorded, or couldn't modify its keys."""
-    region = Region()
+    region = NewestMachine()
     key, before = region.create_key().key_id, load_account(region.state, ACCOUNT)
     region.does(NoteKeyUses(((key, use()),)))
     assert load_account(region.state, ACCOUNT) == before
@@ -89,7 +77,7 @@ def test_region_knows_since_when_it_is_told() -> None:
 )
 def test_malformed_command_is_refused_whole(body: NoteKeyUses) -> None:
     """Its sound parts leave no row either."""
-    region = Region()
+    region = NewestMachine()
     key = region.create_key().key_id
     mixed = NoteKeyUses(((key, use()), *body.uses)) if body.uses else body
     assert region.code(mixed, caller=region.region_speaks) == "ValidationException"
@@ -98,14 +86,14 @@ def test_malformed_command_is_refused_whole(body: NoteKeyUses) -> None:
 
 def test_largest_command_fits() -> None:
     """The command uses the longest operation name."""
-    region = Region()
+    region = NewestMachine()
     uses = tuple((KeyId(key_id_of(number)), use(operation="x" * 64)) for number in range(USES_PER_COMMAND_MAX))
     region.does(NoteKeyUses(uses))
 
 
 def test_region_in_version_1_does_not_know_the_command() -> None:
     """Its older members could not apply it. And no caller may do it in any version."""
-    machine, region = KeyMachine(), Region()
+    machine, region = KeyMachine(), NewestMachine()
     body = NoteKeyUses(((key_id_of(1), use()),))
     assert machine.code(body, caller=machine.region_speaks) == "KMSInternalException"
     assert region.code(body) == "AccessDeniedException"

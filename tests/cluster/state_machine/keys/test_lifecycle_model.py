@@ -7,6 +7,7 @@ the same log and must have byte-identical rows.
 
 from dataclasses import dataclass, field
 from typing import Any
+from uuid import UUID
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -76,8 +77,9 @@ class NoScans(MemoryState):
     def scan(
         self, table: int, *, prefix: bytes = b"", after: bytes | None = None, limit: int
     ) -> list[tuple[bytes, bytes]]:
-        assert table in SCANNED, f"apply scans {Table(table).name}"
-        assert limit <= SCANNED[Table(table)]
+        is_of_one_key = table == Table.KEY_USES and len(prefix) > len(str(UUID(int=0)))  # Its materials' last uses.
+        assert is_of_one_key or table in SCANNED, f"apply scans {Table(table).name}"
+        assert is_of_one_key or limit <= SCANNED[Table(table)]
         return super().scan(table, prefix=prefix, after=after, limit=limit)
 
 

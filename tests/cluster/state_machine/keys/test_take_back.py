@@ -57,6 +57,14 @@ def test_an_existing_key_gets_only_materials_and_only_once(machine):
     assert machine.code(command(machine)) == "LimitExceededException"
 
 
+def test_material_returns_disabled_but_a_repetition_disables_nothing(machine):
+    body = command(machine, 2)
+    marked = replace(body, materials=(body.materials[0], replace(body.materials[1], is_disabled=True)))
+    _, disabled = machine.ok(marked)["KeyMaterialIds"]
+    machine.ok(replace(body, materials=tuple(replace(one, is_disabled=True) for one in body.materials)))
+    assert [one.id.hex() for one in machine.key(machine.key_id).disabled_materials] == [disabled]
+
+
 def test_a_deleted_key_gets_neither_its_grants_nor_a_namesake_of_its_user(machine):
     machine.ok(CreateUser("leaver", "/", "AIDA" + "B" * 17))
     machine.grant(USER, "Decrypt")

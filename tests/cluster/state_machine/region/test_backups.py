@@ -15,7 +15,7 @@ from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.restore import ConfirmRestore
 from keycluster.cluster.schema.region.rotation import AuthorityRecord
 from keycluster.cluster.types import SECOND, ClusterTime
-from keycluster.node.backup.status import backup_status
+from keycluster.node.kms.upkeep.backup.status import backup_status
 from tests.support.cluster.recovery_commands import NEW_KEY, OTHER_PUBLIC, PUBLIC, SEALED, WRAPS, restore
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.key_machine import OPERATOR_KEY, KeyMachine, caller_of, new_access_key

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.schema.region.public_address import host_and_port
-from keycluster.node.identity.pki import _general_name
+from keycluster.node.common.identity.pki import _general_name
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from keycluster.cluster.schema.region.clock import ConfirmTime, CorrectTime, Tic
 from keycluster.cluster.state_machine.region.time_correction import BATCH, needs_sweep
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import errors
-from keycluster.node.status.warnings import destruction_warning, time_ahead_warning
+from keycluster.node.kms.upkeep.status.warnings import destruction_warning, time_ahead_warning
 from tests.support.cluster.recovery_commands import restore
 from tests.support.cluster.related_regions import KEY, A, B, RelatedRegions, hand_over, replicate
 from tests.support.context_on_memory import ACCOUNT

@@ -130,6 +130,14 @@ def test_the_guardrail_only_gains_statements_and_each_keeps_its_meaning(machine)
     assert names == ["${$}{aws:userid}", "${aws:userid}"]
 
 
+def test_statements_that_name_every_principal_are_replayed(machine):
+    machine.ok(SetGuardrail(policy({"Principal": "*", "Action": "kms:Sign"})))
+    restore(machine)
+    assert not changes(machine, extension(policy({"Action": "kms:Sign"})))
+    assert changes(machine, extension(policy({"Principal": "*", "Action": "kms:Verify"})))
+    assert [one["Action"] for one in json.loads(guardrail(machine))["Statement"]] == ["kms:Sign", "kms:Verify"]
+
+
 def test_a_guardrail_that_does_not_fit_fails_and_changes_nothing(machine):
     first, second = (
         policy({"Action": "kms:Sign", "Sid": "x" * 20_000, "Resource": f"arn:aws:kms:*:*:key/{name}"}) for name in "ab"

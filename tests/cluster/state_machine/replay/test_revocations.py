@@ -28,7 +28,7 @@ from keycluster.cluster.schema.replay.revocations import ACCOUNT_KINDS, Revocati
 from keycluster.cluster.state_machine.multi_region.links import put_link
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import ReplayRevocationResponse
-from keycluster.node.operations.handlers.replay.revocations import with_narrowed_policy
+from keycluster.node.kms.serving.handlers.replay.revocations import with_narrowed_policy
 from tests.support.cluster.related_regions import KEY, A, B, C, RelatedRegions, replicate, with_replicas
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.iam_machine import IamMachine
@@ -63,7 +63,10 @@ def test_a_region_in_version_2_does_not_know_the_command():
     assert machine.key(key.key_id).state is KeyState.ENABLED
 
 
-@pytest.mark.parametrize("kind", sorted(set(Revocation) - {Revocation.REPLACE_AUTHORITIES, *ACCOUNT_KINDS}))
+OF_THE_REGION = {Revocation.REPLACE_AUTHORITIES, Revocation.DECLARE_THEFT, Revocation.LOCK_OUT}
+
+
+@pytest.mark.parametrize("kind", sorted(set(Revocation) - {*OF_THE_REGION, Revocation.REVOKE_PERSON, *ACCOUNT_KINDS}))
 def test_a_target_that_the_backup_lacks_changes_nothing(kind):
     machine = IdentityMachine()
     restore(machine)

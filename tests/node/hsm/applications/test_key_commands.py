@@ -20,7 +20,7 @@ from keycluster.node.hsm.tenant import KnownCluster, write_known, write_tenant
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 
 
-class Shell:
+class HsmShell:
     """Runs `keycluster hsm … --json` in a thread. Each method returns the result, or the error message."""
 
     def __init__(self, hsm: HsmCluster, capsys: pytest.CaptureFixture[str]) -> None:
@@ -80,7 +80,7 @@ def test_the_arguments_offer_every_key_type_and_usage() -> None:
 @pytest.mark.slow
 async def test_a_key_is_generated_certified_shared_and_deleted(tmp_path: Path, capsys) -> None:
     async with hsm_cluster(tmp_path) as hsm:
-        shell = Shell(hsm, capsys)
+        shell = HsmShell(hsm, capsys)
         assert "enable-applications" in await shell.officer("user create web", 1)
         assert await shell.officer("enable-applications") == {"Missing": []}
         serial, _ = await shell.add_user("web"), await shell.add_user("ci")
@@ -146,7 +146,7 @@ async def test_keys_are_imported_and_bad_files_are_explained(tmp_path: Path, cap
     )
     write("aes.bin", bytes(range(32)))
     async with hsm_cluster(tmp_path) as hsm:
-        shell = Shell(hsm, capsys)
+        shell = HsmShell(hsm, capsys)
         await shell.officer("enable-applications")
         await shell.add_user("ca")
         for line, message in (
@@ -192,7 +192,7 @@ async def test_keys_are_imported_and_bad_files_are_explained(tmp_path: Path, cap
 @pytest.mark.usefixtures("quick_polls")
 async def test_an_incomplete_list_doesnt_prove_that_a_label_is_absent(tmp_path: Path, capsys) -> None:
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
-        shell = Shell(hsm, capsys)
+        shell = HsmShell(hsm, capsys)
         await shell.officer("enable-applications")
         await shell.add_user("web")
         await shell.user("web", "key generate tls --type p-256")

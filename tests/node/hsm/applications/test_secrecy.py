@@ -17,12 +17,12 @@ from keycluster.client.hsm.wrapping import wrap_key
 from keycluster.cluster.wire.frames import FrameSplitter
 from keycluster.cluster.wire.hsm_applications import Attributes, EnableApplications
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
+from keycluster.node.common.seals.sealing import Seal, SealTag, open_bytes
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.system.environment import real_environment
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.state.secrets import TOKEN_FOLDER, open_hsm_secrets
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.seals.sealing import Seal, SealTag, open_bytes
-from keycluster.node.seals.source import open_seal
-from keycluster.node.system.environment import real_environment
 from tests.support.node.hsm.applications import (
     PASSWORD,
     ApplicationCluster,

@@ -8,10 +8,10 @@ from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_attributes import Extra
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
-from keycluster.node.hsm.officer.backup_client import fetch_backup
-from keycluster.node.hsm.officer.client import lacking_after_wait
-from keycluster.node.hsm.officer.relay import read_access_records, relay
 from keycluster.node.hsm.state.session_tombstones import SWEEP_S
+from keycluster.officer.backup_client import fetch_backup
+from keycluster.officer.client import lacking_after_wait
+from keycluster.officer.relay import read_access_records, relay
 from tests.support.node.hsm.applications import application_cluster
 from tests.support.node.hsm.custody import opened_backup, rotate, set_recovery_key
 

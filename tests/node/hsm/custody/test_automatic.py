@@ -24,16 +24,16 @@ from keycluster.cluster.wire.hsm_attributes import Extra
 from keycluster.cluster.wire.hsm_custody import ConfirmBackup, SetBackupStore
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
+from keycluster.node.common.hsm_protocol.facts import is_kmip_object, without_session_keys
+from keycluster.node.common.object_stores.directory_archive import DirectoryArchive, open_archive
 from keycluster.node.hsm.custody import automatic
 from keycluster.node.hsm.custody.backup_format import BackupInvalid, read_backup
 from keycluster.node.hsm.custody.backup_store import DAY_S, HOUR_S, ListedBackup, expired
 from keycluster.node.hsm.kmip.spec import KeyPairAlgorithm, Operation, Tag
 from keycluster.node.hsm.kmip.ttlv import enumeration, integer, structure
-from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup, set_backup_store
-from keycluster.node.hsm.officer.stored_backups import merge_backups, newest_backups
 from keycluster.node.hsm.token.interface import Use
-from keycluster.node.hsm_protocol.facts import is_kmip_object, without_session_keys
-from keycluster.node.object_stores.directory_archive import DirectoryArchive, open_archive
+from keycluster.officer.backup_client import confirm_backup, fetch_backup, set_backup_store
+from keycluster.officer.stored_backups import merge_backups, newest_backups
 from tests.support.node.hsm.applications import application_cluster, code_of
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import (

@@ -18,11 +18,11 @@ from keycluster.cluster.wire.hsm import HsmRefusal, KeyMade, MakeKey, Spread
 from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import ChangeMember
-from keycluster.node.hsm.officer import OfficerFailed
-from keycluster.node.hsm.officer.journal import Event, JournalEntry, append_entry, entry_for, read_journal
+from keycluster.node.common.hsm_protocol.facts import RecordRefused
+from keycluster.node.common.system.environment import real_environment
 from keycluster.node.hsm.tenant import KnownCluster, new_tenant, write_known, write_tenant
-from keycluster.node.hsm_protocol.facts import RecordRefused
-from keycluster.node.system.environment import real_environment
+from keycluster.officer import OfficerFailed
+from keycluster.officer.journal import Event, JournalEntry, append_entry, entry_for, read_journal
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import begin, quorum_of, require_two_of_three
 from tests.support.node.hsm.node_processes import CONFIG

@@ -21,19 +21,17 @@ from keycluster.cluster.wire.hsm import (
     HsmRefusal,
     LogIn,
     MakeKey,
-    Session,
     Spread,
 )
 from keycluster.cluster.wire.hsm_custody import SetBackupStore
 from keycluster.cluster.wire.hsm_device_keys import AdoptDeviceKey, DeviceKey, DeviceKeyFound
 from keycluster.cluster.wire.hsm_facts import DeviceMaterialFact, Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
+from keycluster.node.common.hsm_protocol.facts import KMIP_KEY, content_of, device_key_of, kept_key_record_name
 from keycluster.node.hsm.custody.backup_format import read_backup
-from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup, set_backup_store
-from keycluster.node.hsm.officer.journal import entry_for
-from keycluster.node.hsm.officer.restore import RestorePlan
-from keycluster.node.hsm_protocol.facts import KMIP_KEY, content_of, device_key_of, kept_key_record_name
-from tests.support.node.hsm.applications import code_of
+from keycluster.officer.backup_client import confirm_backup, fetch_backup, set_backup_store
+from keycluster.officer.journal import entry_for
+from keycluster.officer.restore import RestorePlan
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import (
     lose_and_restore,
@@ -234,10 +232,6 @@ async def test_a_member_enforces_the_conditions_of_an_adoption(tmp_path, device)
                 await adopt(cluster, label)
         with pytest.raises(HsmRefusal, match="the devices have 'k1'"):
             await send(cluster.officer, AdoptDeviceKey(DeviceKey("k1", bytes(16))))
-        async with cluster.link(1, log_in=False) as link:
-            await link.ask(LogIn(KMS_USER, cluster.password, supports_device_keys=False), Session)
-            with pytest.raises(HsmRefusal, match=r"hsm-b: the region .* is too old"):
-                await adopt(cluster, "k1")
         await cluster.stop(1)
         with pytest.raises(HsmRefusal, match=r"hsm-b: .* can't be reached"):
             await adopt(cluster, "k1")
@@ -253,19 +247,17 @@ async def test_a_member_enforces_the_conditions_of_an_adoption(tmp_path, device)
         assert f"{key}: if it is lost, their data is LOST" in asked[0].challenges[0].command
 
 
+def test_a_login_has_the_flag_that_a_member_of_release_0_7_0_requires():
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(LogIn(KMS_USER, "password"))) == [KMS_USER, "password", True]
+
+
 @pytest.mark.virtual_time
 async def test_a_record_can_neither_lose_nor_change_its_device_key(tmp_path):
-    async with device_cluster(tmp_path, None) as cluster, cluster.link(0, log_in=False) as old_region:
-        await old_region.ask(LogIn(KMS_USER, cluster.password, supports_device_keys=False), Session)
+    async with device_cluster(tmp_path, None) as cluster:
         await cluster.running[0].keys.make(MakeKey(KMIP_KEY), b"")
         await cluster.cut(0, 1)
         a, b = (cluster.running[place].sharing for place in (0, 1))
         await a.set_device_key(FIRST, entropy=cluster.environment.entropy)
-        assert await code_of(old_region.ask(Encrypt(OLD, b"x", b""), Content)) is HsmCode.NOT_ENABLED
-        assert (
-            await code_of(old_region.ask(LogIn(KMS_USER, cluster.password, supports_device_keys=False), Session))
-            is HsmCode.NOT_ENABLED
-        )
 
         await a.new_key(NEW, request_id=b"", made_at=0)
         [record] = a.keys[NEW].values()

@@ -11,10 +11,12 @@ from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_custody import Challenges, RequestChallenge, SubmitApprovals
 from keycluster.cluster.wire.hsm_officer import ChangeMember
 from keycluster.cluster.wire.hsm_rotation import BeginRotation
-from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status, rotation
-from keycluster.node.hsm.officer.ceremony import join_cluster
-from keycluster.node.hsm.officer.link import OfficerLink
-from keycluster.node.hsm.officer.rotation import (
+from keycluster.node.common.hsm_protocol.facts import RecordRefused
+from keycluster.node.common.hsm_protocol.link_client import LinkLost
+from keycluster.officer import Officer, OfficerFailed, read_status, rotation
+from keycluster.officer.ceremony import join_cluster
+from keycluster.officer.link import OfficerLink
+from keycluster.officer.rotation import (
     continue_rotation,
     plan_rotation,
     read_set_aside,
@@ -22,8 +24,6 @@ from keycluster.node.hsm.officer.rotation import (
     settle_proposal,
     settle_set_aside_keys,
 )
-from keycluster.node.hsm_protocol.facts import RecordRefused
-from keycluster.node.hsm_protocol.link_client import LinkLost
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import begin, officer_with, quorum_of, require_two_of_three, rotate
 from tests.support.node.hsm.rotations import LATER, decrypts, isolated_at_adoption, make_key, partition, reconnect

@@ -20,16 +20,16 @@ from keycluster.cluster.wire.hsm_officer import (
     SetPassword,
     WrapMaskingKey,
 )
+from keycluster.node.common.hsm_protocol.facts import supersedes
+from keycluster.node.common.identity.pki import public_key_of
+from keycluster.node.common.seals.source import open_seal
 from keycluster.node.hsm.custody import quorum as gate
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.clients import client_of
-from keycluster.node.hsm.officer.ceremony import join_cluster, renew_member
-from keycluster.node.hsm.officer.link import request_challenge
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.secrets import open_hsm_secrets, open_records
-from keycluster.node.hsm_protocol.facts import supersedes
-from keycluster.node.identity.pki import public_key_of
-from keycluster.node.seals.source import open_seal
+from keycluster.officer.ceremony import join_cluster, renew_member
+from keycluster.officer.link import request_challenge
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import approvals_by, officer_with, quorum_of, require_two_of_three, send
 from tests.support.ports import free_address

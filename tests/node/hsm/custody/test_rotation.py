@@ -47,22 +47,7 @@ from keycluster.cluster.wire.hsm_rotation import (
     Rotation,
     SettleSetAsideKeys,
 )
-from keycluster.node.hsm.kmip.objects import SEALED, ManagedObject
-from keycluster.node.hsm.officer import OfficerFailed, read_status, rotation
-from keycluster.node.hsm.officer.backup_client import fetch_backup
-from keycluster.node.hsm.officer.ceremony import join_cluster, renew_member
-from keycluster.node.hsm.officer.link import OfficerLink
-from keycluster.node.hsm.officer.rotation import (
-    continue_rotation,
-    plan_rotation,
-    settle_set_aside_keys,
-    valid_certificates,
-)
-from keycluster.node.hsm.state.masking_keys import MaskingKeys
-from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenKind
-from keycluster.node.hsm.token.masking import MaskingKeyId
-from keycluster.node.hsm.token.recovery import unwrap_each
-from keycluster.node.hsm_protocol.facts import (
+from keycluster.node.common.hsm_protocol.facts import (
     KMIP_KEY,
     MEMBER_CERTIFICATE,
     content_of,
@@ -70,7 +55,22 @@ from keycluster.node.hsm_protocol.facts import (
     key_record_name,
     masking_generation,
 )
-from keycluster.node.identity.pki import public_key_of
+from keycluster.node.common.identity.pki import public_key_of
+from keycluster.node.hsm.kmip.objects import SEALED, ManagedObject
+from keycluster.node.hsm.state.masking_keys import MaskingKeys
+from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenKind
+from keycluster.node.hsm.token.masking import MaskingKeyId
+from keycluster.node.hsm.token.recovery import unwrap_each
+from keycluster.officer import OfficerFailed, read_status, rotation
+from keycluster.officer.backup_client import fetch_backup
+from keycluster.officer.ceremony import join_cluster, renew_member
+from keycluster.officer.link import OfficerLink
+from keycluster.officer.rotation import (
+    continue_rotation,
+    plan_rotation,
+    settle_set_aside_keys,
+    valid_certificates,
+)
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import (

@@ -28,13 +28,13 @@ from keycluster.cluster.wire.hsm_officer import (
     RevokeCertificate,
     SetPassword,
 )
+from keycluster.node.common.hsm_protocol.facts import KMIP_KEY, content_of, masking_generation
+from keycluster.node.common.identity.pki import public_key_of
 from keycluster.node.hsm.custody.quorum_record import stored_quorum
-from keycluster.node.hsm.officer import OfficerFailed
-from keycluster.node.hsm.officer.backup_client import fetch_backup
-from keycluster.node.hsm.officer.rotation import continue_rotation, plan_rotation, remove_members
 from keycluster.node.hsm.state.objects import Account
-from keycluster.node.hsm_protocol.facts import KMIP_KEY, content_of, masking_generation
-from keycluster.node.identity.pki import public_key_of
+from keycluster.officer import OfficerFailed
+from keycluster.officer.backup_client import fetch_backup
+from keycluster.officer.rotation import continue_rotation, plan_rotation, remove_members
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import begin, officer_with, quorum_of, require_two_of_three, rotate, send

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from keycluster.cluster.types import SECOND
+from keycluster.node.common.identity.pki import NODE_VALIDITY
+from keycluster.node.common.system.environment import real_environment
 from keycluster.node.hsm.kmip.clients import NoKmipClient, client_of
 from keycluster.node.hsm.tenant import new_client, new_tenant, write_tenant
-from keycluster.node.identity.pki import NODE_VALIDITY
-from keycluster.node.system.environment import real_environment
 from tests.support.node.hsm.kmip.kmip_cluster import Files
 
 PASSPHRASE = "correct horse battery"

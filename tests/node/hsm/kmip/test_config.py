@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from keycluster.node.common.settings.toml_file import ConfigError
 from keycluster.node.hsm.config import parse_hsm_config, write_hsm_config
-from keycluster.node.settings.toml_file import ConfigError
 
 REST = """
 node = "hsm-a"

@@ -6,9 +6,9 @@ import pytest
 
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.wire.hsm import HsmCode
+from keycluster.node.common.hsm_protocol.facts import KMIP_KEY, is_kmip_object
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason
 from keycluster.node.hsm.run import HsmNode
-from keycluster.node.hsm_protocol.facts import KMIP_KEY, is_kmip_object
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster, name
 

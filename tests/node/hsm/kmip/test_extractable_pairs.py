@@ -5,6 +5,7 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key, l
 
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm_officer import RecordCertificate
+from keycluster.node.common.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.hsm.custody.descriptions import describe
 from keycluster.node.hsm.kmip.clients import NoKmipClient, client_of, owner_of
 from keycluster.node.hsm.kmip.messages import read_request
@@ -13,7 +14,6 @@ from keycluster.node.hsm.kmip.spec import KeyPairAlgorithm, Operation, ResultRea
 from keycluster.node.hsm.kmip.ttlv import boolean, decode, octets
 from keycluster.node.hsm.state.certificates import LIMITED, issue
 from keycluster.node.hsm.tenant import certified_name
-from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from tests.support.node.hsm.kmip.kmip_cluster import attribute, call, kmip_cluster, name, named, request
 from tests.support.node.hsm.kmip.token_keys import create_key_pair, signature_algorithm, signing_cluster
 

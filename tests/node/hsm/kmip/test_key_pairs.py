@@ -19,8 +19,8 @@ from keycluster.node.hsm.kmip.objects import key_item, key_material
 from keycluster.node.hsm.kmip.public_keys import load_private_key
 from keycluster.node.hsm.kmip.spec import KeyFormat, KeyPairAlgorithm, Operation, ResultReason, SignatureAlgorithm, Tag
 from keycluster.node.hsm.kmip.ttlv import boolean, enumeration, integer, octets, structure, text
-from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.token.interface import TokenFailed
+from keycluster.officer.backup_client import fetch_backup
 from tests.support.node.hsm.applications import code_of
 from tests.support.node.hsm.custody import lose_and_restore, set_recovery_key
 from tests.support.node.hsm.kmip.kmip_cluster import attribute, call, in_thread, kmip_cluster, name, named

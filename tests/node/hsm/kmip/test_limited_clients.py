@@ -7,11 +7,11 @@ import sys
 import pytest
 from kmip.pie.exceptions import KmipOperationFailure
 
+from keycluster.node.common.identity.pki import from_pem
 from keycluster.node.hsm.kmip.clients import NoKmipClient, owner_of
 from keycluster.node.hsm.kmip.spec import Operation, QueryFunction, Tag
 from keycluster.node.hsm.kmip.ttlv import enumeration
 from keycluster.node.hsm.tenant import certified_name, write_tenant
-from keycluster.node.identity.pki import from_pem
 from tests.support.node.hsm.kmip.kmip_cluster import Files, RawClient, answers, in_thread, kmip_cluster, request
 from tests.support.node.hsm.kmip.pykmip_client import Algorithm, client, create, get
 

@@ -16,9 +16,9 @@ from keycluster.cluster.wire.hsm import (
     MakeKey,
 )
 from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.common.hsm_protocol.facts import KMIP_KEY, is_kmip_object
 from keycluster.node.hsm.kmip.spec import ObjectType, Operation, Tag
 from keycluster.node.hsm.kmip.ttlv import enumeration, octets, structure, text
-from keycluster.node.hsm_protocol.facts import KMIP_KEY, is_kmip_object
 from tests.support.node.hsm.kmip.kmip_cluster import (
     Files,
     RawClient,

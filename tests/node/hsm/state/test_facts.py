@@ -16,11 +16,7 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact, PasswordHash, UserFact
-from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
-from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
-from keycluster.node.hsm.tenant import new_tenant
-from keycluster.node.hsm.token.software import SoftwareToken
-from keycluster.node.hsm_protocol.facts import (
+from keycluster.node.common.hsm_protocol.facts import (
     RecordRefused,
     RecordSigner,
     check_record,
@@ -28,8 +24,12 @@ from keycluster.node.hsm_protocol.facts import (
     material_name,
     supersedes,
 )
-from keycluster.node.identity.pki import new_private_key, public_key_of_private
-from keycluster.node.system.environment import RealDisk, RealEntropy
+from keycluster.node.common.identity.pki import new_private_key, public_key_of_private
+from keycluster.node.common.system.environment import RealDisk, RealEntropy
+from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
+from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
+from keycluster.node.hsm.tenant import new_tenant
+from keycluster.node.hsm.token.software import SoftwareToken
 from tests.support.format_vectors import format_vectors
 from tests.support.full import FULL
 

@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.wire.hsm import Content, Encrypt, HsmCode, HsmRefusal, KeyMade, MakeKey
+from keycluster.node.common.system.environment import RealDisk
 from keycluster.node.hsm.state.log import HsmLog, NotLogged
 from keycluster.node.hsm.state.log_files import (
     BEGINNING,
@@ -18,7 +19,6 @@ from keycluster.node.hsm.state.log_files import (
     file_name,
     read_frames,
 )
-from keycluster.node.system.environment import RealDisk
 from tests.support.format_vectors import format_vectors
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 

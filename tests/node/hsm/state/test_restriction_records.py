@@ -4,9 +4,9 @@ import pytest
 
 from keycluster.cluster.wire.hsm_applications import SetCryptoUser, SetUserOption, UserOption
 from keycluster.cluster.wire.hsm_officer import DeleteUser, SetPassword
-from keycluster.node.hsm.officer.member_records import MemberRecords
-from keycluster.node.hsm.officer.suspension import describe_lacking
 from keycluster.node.hsm.state.objects import Account
+from keycluster.officer.member_records import MemberRecords
+from keycluster.officer.suspension import describe_lacking
 from tests.support.node.hsm.applications import PASSWORD, application_cluster
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 

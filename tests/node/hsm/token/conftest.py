@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from keycluster.node.hsm.token.interface import TokenKind
-from tests.support.node.hsm.token.faults import Faults, build
+from tests.support.node.hsm.token.faults import TokenFaults, build
 from tests.support.node.hsm.token.tokens import MEMBERS, make_cluster, make_first_member
 
 
@@ -53,5 +53,5 @@ def softhsm_token(made_softhsm_token: Path, tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def faults(faulty_module: Path, tmp_path: Path) -> Faults:
-    return Faults(faulty_module, tmp_path / "faults")
+def faults(faulty_module: Path, tmp_path: Path) -> TokenFaults:
+    return TokenFaults(faulty_module, tmp_path / "faults")

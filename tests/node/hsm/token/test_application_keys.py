@@ -25,6 +25,7 @@ from keycluster.cluster.wire.hsm_mechanisms import (
     Mechanism,
     Operation,
 )
+from keycluster.node.common.system.environment import RealEntropy
 from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyMissing,
@@ -40,7 +41,6 @@ from keycluster.node.hsm.token.interface import (
 from keycluster.node.hsm.token.masking import MaskingKeyId, Purpose
 from keycluster.node.hsm.token.public_keys import CURVES, pairwise_test, passes_pairwise_test, public_der
 from keycluster.node.hsm.token.recovery import rewrap_masking_keys
-from keycluster.node.system.environment import RealEntropy
 from tests.support.node.hsm.token.tokens import FOR_APPLICATIONS, new_token, opened
 
 pytestmark = pytest.mark.slow

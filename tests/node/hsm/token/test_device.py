@@ -10,10 +10,10 @@ import trio
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from keycluster.cluster.wire.hsm_device_keys import DeviceKey
+from keycluster.node.common.system.environment import RealDisk
 from keycluster.node.hsm.token.device import client
 from keycluster.node.hsm.token.device.client import Device, DeviceFailed
 from keycluster.node.hsm.token.device.messages import CONTENT_BYTES_MAX, CbcCall
-from keycluster.node.system.environment import RealDisk
 from tests.support.node.hsm.token.devices import PIN, copy_device, key_value, put_keys, softhsm_device
 from tests.support.node.hsm.token.tokens import opened
 

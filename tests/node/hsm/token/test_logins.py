@@ -7,11 +7,11 @@ import pytest
 import trio
 
 from keycluster.cluster.wire.pkcs11 import CKR
+from keycluster.node.common.seals import devices
+from keycluster.node.common.seals.sealing import SealUnavailable
+from keycluster.node.common.settings.seals import SealConfig, SealKind
+from keycluster.node.common.system.environment import RealDisk
 from keycluster.node.hsm.token.device.client import Device, DeviceFailed
-from keycluster.node.seals import devices
-from keycluster.node.seals.sealing import SealUnavailable
-from keycluster.node.settings.seals import SealConfig, SealKind
-from keycluster.node.system.environment import RealDisk
 from tests.support.node.hsm.token.devices import PIN, copy_device, softhsm_device
 from tests.support.node.hsm.token.tokens import opened
 

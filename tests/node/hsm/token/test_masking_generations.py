@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
+from keycluster.node.common.system.environment import RealEntropy
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenFailed, TokenKind
 from keycluster.node.hsm.token.masking import MAGIC, PKCS11_NAMES, MaskingKeyId, Purpose, pack, unpack
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets
 from keycluster.node.hsm.token.public_keys import public_der
 from keycluster.node.hsm.token.recovery import rewrap_masking_keys
-from keycluster.node.system.environment import RealEntropy
 from tests.support.node.hsm.token import crypto_user
 from tests.support.node.hsm.token.tokens import FOR_APPLICATIONS, SECRET, new_token, opened, settings
 

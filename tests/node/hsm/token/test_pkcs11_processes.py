@@ -12,6 +12,7 @@ import trio
 
 from keycluster.cluster.wire.frames import frame
 from keycluster.cluster.wire.pkcs11 import CKA
+from keycluster.node.common.pkcs11.token_files import COPY, LOCK, TOKEN_FILE, TokenFiles
 from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyNotAccepted,
@@ -23,9 +24,8 @@ from keycluster.node.hsm.token.interface import (
 from keycluster.node.hsm.token.pkcs11.messages import Batch, MakeKey, MakeToken, UseKeys, encode
 from keycluster.node.hsm.token.pkcs11.process import PROGRAM
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets, make_token
-from keycluster.node.pkcs11.token_files import COPY, LOCK, TOKEN_FILE, TokenFiles
 from tests.support.full import FULL
-from tests.support.node.hsm.token.faults import Faults
+from tests.support.node.hsm.token.faults import TokenFaults
 from tests.support.node.hsm.token.tokens import SECRET, opened, settings
 
 NAME = bytes(16)
@@ -35,7 +35,7 @@ KILLED_KEYS = 200 if FULL else 12
 
 
 @pytest.mark.slow
-async def test_a_process_killed_while_it_makes_a_key(softhsm_token: Path, faults: Faults) -> None:
+async def test_a_process_killed_while_it_makes_a_key(softhsm_token: Path, faults: TokenFaults) -> None:
     """The call is carried out by the next process."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
     async with opened(token):
@@ -113,7 +113,7 @@ async def _kill_after(seconds: float, pids: list[int]) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-async def test_a_process_killed_while_it_uses_a_key(softhsm_token: Path, faults: Faults) -> None:
+async def test_a_process_killed_while_it_uses_a_key(softhsm_token: Path, faults: TokenFaults) -> None:
     """Another process handles the call."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
     async with opened(token):
@@ -133,7 +133,7 @@ async def test_a_process_killed_while_it_uses_a_key(softhsm_token: Path, faults:
 
 @pytest.mark.slow
 async def test_a_hanging_module_holds_up_only_its_own_calls(
-    softhsm_token: Path, faults: Faults, monkeypatch: pytest.MonkeyPatch
+    softhsm_token: Path, faults: TokenFaults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Other calls succeed meanwhile, the hanging one times out, and the token then recovers."""
     monkeypatch.setattr(UseKeys, "seconds", 3.0)
@@ -178,7 +178,7 @@ async def test_a_stopped_process_is_replaced(softhsm_token: Path, monkeypatch: p
 
 
 @pytest.mark.slow
-async def test_a_module_that_crashes_again_and_again(softhsm_token: Path, faults: Faults) -> None:
+async def test_a_module_that_crashes_again_and_again(softhsm_token: Path, faults: TokenFaults) -> None:
     """A call that crashes several processes fails. While no process can start, callers get the cause immediately."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
     async with opened(token):
@@ -199,7 +199,7 @@ async def test_a_module_that_crashes_again_and_again(softhsm_token: Path, faults
         assert isinstance((await token.use([Use(NAME, False, bytes(40), b"")]))[0], TokenFailed)
 
 
-async def test_a_token_without_room_is_full(softhsm_token: Path, faults: Faults) -> None:
+async def test_a_token_without_room_is_full(softhsm_token: Path, faults: TokenFaults) -> None:
     """The token reports CKR_DEVICE_MEMORY, or SoftHSM's general error occurs only when storing the key."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
     async with opened(token):
@@ -216,7 +216,7 @@ async def test_a_token_without_room_is_full(softhsm_token: Path, faults: Faults)
         await token.take_key(NAME, wrapped)
 
 
-async def test_a_broken_token_is_told_from_a_changed_ciphertext(softhsm_token: Path, faults: Faults) -> None:
+async def test_a_broken_token_is_told_from_a_changed_ciphertext(softhsm_token: Path, faults: TokenFaults) -> None:
     """SoftHSM returns a general error for both."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
     async with opened(token):
@@ -233,7 +233,7 @@ async def test_a_broken_token_is_told_from_a_changed_ciphertext(softhsm_token: P
             assert type(answer) is TokenFailed
 
 
-async def test_a_module_that_ignores_attributes_gets_no_masking_key(tmp_path: Path, faults: Faults) -> None:
+async def test_a_module_that_ignores_attributes_gets_no_masking_key(tmp_path: Path, faults: TokenFaults) -> None:
     """A token that would unwrap tenant keys readable isn't trusted with any."""
     module = faults.settings(tmp_path / "new")
     await make_token(module, SECRETS)
@@ -266,7 +266,7 @@ def test_log_ins_take_turns(softhsm_token: Path) -> None:
     assert is_free()
 
 
-async def test_a_wrong_pin_is_tried_once(softhsm_token: Path, faults: Faults) -> None:
+async def test_a_wrong_pin_is_tried_once(softhsm_token: Path, faults: TokenFaults) -> None:
     """Tokens lock after a few wrong PINs, some erase themselves."""
     token = Pkcs11Token(faults.settings(softhsm_token), TokenSecrets.derive(b"another"))
     with pytest.raises(TokenFailed, match="rejected the PIN"):
@@ -274,7 +274,7 @@ async def test_a_wrong_pin_is_tried_once(softhsm_token: Path, faults: Faults) ->
     assert faults.calls("C_Login") == 1
 
 
-async def test_a_fault_at_the_start_is_outlived(softhsm_token: Path, faults: Faults) -> None:
+async def test_a_fault_at_the_start_is_outlived(softhsm_token: Path, faults: TokenFaults) -> None:
     """SoftHSM has such faults when several processes log in simultaneously."""
     faults.order("C_Login", "0x5")
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)
@@ -324,7 +324,7 @@ async def test_processes_show_no_secrets(softhsm_token: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["hang", None])
-def test_no_process_outlives_its_node(softhsm_token: Path, faults: Faults, fault: str | None) -> None:
+def test_no_process_outlives_its_node(softhsm_token: Path, faults: TokenFaults, fault: str | None) -> None:
     """It exits when its input closes. If it hangs in the module, a kernel timer kills it."""
     module = faults.settings(softhsm_token)
     process = subprocess.Popen(

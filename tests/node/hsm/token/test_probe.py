@@ -11,11 +11,11 @@ import pytest
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKR
 from keycluster.node.hsm.config import TokenConfig
-from keycluster.node.hsm.officer.ceremony import found_cluster
 from keycluster.node.hsm.token.interface import TokenFailed, TokenKind
 from keycluster.node.hsm.token.pkcs11 import probe as probing
 from keycluster.node.hsm.token.pkcs11.probe import FEATURES, Need, Outcome, probe
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets
+from keycluster.officer.ceremony import found_cluster
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.token.tokens import SECRET, settings, softhsm_or_skip
 

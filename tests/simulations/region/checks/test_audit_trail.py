@@ -5,9 +5,9 @@ import trio
 import trio.testing
 
 from keycluster.cluster.schema.commands import Caller
-from keycluster.node.audit.call_result import CallResult
-from keycluster.node.audit.gate import LOG_IN
-from keycluster.node.audit.record import RequestOrigin
+from keycluster.node.kms.audit.call_result import CallResult
+from keycluster.node.kms.audit.gate import LOG_IN
+from keycluster.node.kms.audit.record import RequestOrigin
 from keycluster.simulations.region.region import ACCOUNT
 from tests.support.simulations.region.quiet_region import in_region
 

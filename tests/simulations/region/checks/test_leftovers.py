@@ -7,12 +7,12 @@ from keycluster.cluster.schema.accounts.lifecycle import CloseAccount
 from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.records import Table
-from keycluster.node.audit.delivery import RETRY_LONGEST_S
-from keycluster.node.audit.digests.announcements import FileAnnouncer
-from keycluster.node.audit.write_auditor import STAND_IN_AFTER_S
-from keycluster.node.membership.release import THIS_RELEASE
-from keycluster.node.processes.shared_memory import ALIVE_AT
-from keycluster.node.processes.supervised import ServerState, SupervisedServer
+from keycluster.node.kms.audit.delivery import RETRY_LONGEST_S
+from keycluster.node.kms.audit.digests.announcements import FileAnnouncer
+from keycluster.node.kms.audit.write_auditor import STAND_IN_AFTER_S
+from keycluster.node.kms.processes.shared_memory import ALIVE_AT
+from keycluster.node.kms.processes.supervised import ServerState, SupervisedServer
+from keycluster.node.kms.upkeep.membership.release import THIS_RELEASE
 from keycluster.simulations.region.checks.digests import demand_digests
 from keycluster.simulations.region.checks.schedule import check_schedule
 from keycluster.simulations.region.environment.objects import Outage
@@ -77,11 +77,12 @@ def test_file_that_is_never_announced_is_found(announces: bool, monkeypatch: pyt
 def test_file_that_is_announced_after_a_hanging_request_and_a_backoff_is_no_finding(monkeypatch) -> None:
     """The file is in the store when the outage ends, but its node learns that only from its next attempt."""
 
-    async def none_late(*_):  # This read would hang before the upload.
+    async def none_late(*_):  # These requests would hang before the upload.
         return []
 
     template_of(SHAPE, THIS_RELEASE)  # The cached template must come from the real code.
-    monkeypatch.setattr("keycluster.node.audit.delivery.late_among", none_late)
+    monkeypatch.setattr("keycluster.node.kms.audit.delivery.late_among", none_late)
+    monkeypatch.setattr("keycluster.node.kms.audit.delivery.RegionMarker.mark", none_late)
 
     async def body(region: SimRegion) -> None:
         store = region.objects

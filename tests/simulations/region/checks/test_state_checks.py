@@ -125,7 +125,7 @@ def test_key_in_the_clear_is_found() -> None:
         ("warning", "actor failed and is restarted", {"actor": "moving"}, True),
         ("warning", "peer's stream closed", {"reason": "undecodable frame of 9 bytes"}, True),
         ("warning", "peer's stream closed", {"reason": "no hello"}, False),
-        ("warning", "refused", {"detail": "KeyError at node/operations/framework/node_context.py:7"}, True),
+        ("warning", "refused", {"detail": "KeyError at node/kms/serving/framework/node_context.py:7"}, True),
         ("info", "node is up", {}, False),
     ],
 )

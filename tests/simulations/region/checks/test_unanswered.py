@@ -8,7 +8,7 @@ from keycluster.cluster.schema.commands import Caller, Outcome, encode_command, 
 from keycluster.cluster.schema.keys.lifecycle import EnableKey
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, Term
 from keycluster.cluster.wire.operations import Tag, TagResourceRequest
-from keycluster.node.api.aws import request_id_of
+from keycluster.node.kms.serving.api.aws import request_id_of
 from keycluster.simulations.checkers import history
 from keycluster.simulations.checkers.check import check_linearizability
 from keycluster.simulations.checkers.currency import check_currency

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.key_specs import KEY_SPECS
-from keycluster.node.audit.digests.signing_key import DigestKey
-from keycluster.node.system.environment import RealEntropy
+from keycluster.node.common.system.environment import RealEntropy
+from keycluster.node.kms.audit.digests.signing_key import DigestKey
 from keycluster.simulations.region.environment.entropy import SimEntropy
 
 

@@ -8,7 +8,7 @@ import trio
 
 from keycluster.cluster.store.state import FILE_NAME
 from keycluster.cluster.types import MILLISECOND, SECOND
-from keycluster.node.storage.data_directory import STATE_FOLDER
+from keycluster.node.kms.upkeep.data_directory import STATE_FOLDER
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.faults import lost_rows
 from keycluster.simulations.region.faults.nemesis import Nemesis

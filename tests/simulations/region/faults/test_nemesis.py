@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from keycluster.cluster.types import SECOND
-from keycluster.node.membership.release import THIS_RELEASE
+from keycluster.node.kms.upkeep.membership.release import THIS_RELEASE
 from keycluster.simulations.faults import Fault, FaultKind
 from keycluster.simulations.region.faults import member_faults, node_faults
 from keycluster.simulations.region.faults.client_faults import CLIENT_STRIKES

@@ -1,7 +1,7 @@
 """Drives `RaftCore` with in-memory disks. Shared by the transcripts, the section tests and the stateful tests.
 
 `SimMember` drives one core as a node does: it writes, applies, and creates and installs snapshots, each step on demand.
-`Region` connects several of them by a network that holds each message until the test delivers it.
+`RaftGroup` connects several of them by a network that holds each message until the test delivers it.
 """
 
 import random
@@ -357,7 +357,7 @@ class Letter:
     message: Message
 
 
-class Region:
+class RaftGroup:
     """Members that share a clock, on a network that holds each message until the test delivers or drops it."""
 
     def __init__(

@@ -11,21 +11,21 @@ from keycluster.cluster.raft.messages import (
 )
 from keycluster.cluster.raft.state import Role
 from keycluster.cluster.types import MILLISECOND, LogIndex, NodeId, Term
-from tests.support.cluster.raft.harness import Region, SimMember
+from tests.support.cluster.raft.harness import RaftGroup, SimMember
 
 A, B, C, D = map(NodeId, "abcd")
 E_MS = 300
 
 
-def alone(node: str = "a", voters: Sequence[str] = ("a", "b", "c"), **options: object) -> tuple[Region, SimMember]:
+def alone(node: str = "a", voters: Sequence[str] = ("a", "b", "c"), **options: object) -> tuple[RaftGroup, SimMember]:
     """Returns a region and its only running member. The member's outgoing messages wait in `letters`."""
-    region = Region(voters, **options)  # type: ignore[arg-type]  # Passed through.
+    region = RaftGroup(voters, **options)  # type: ignore[arg-type]  # Passed through.
     for other in voters:
         region[other].is_up = other == node
     return region, region[node]
 
 
-def said[M](region: Region, kind: type[M], *, to: str | None = None) -> list[M]:
+def said[M](region: RaftGroup, kind: type[M], *, to: str | None = None) -> list[M]:
     """Removes the messages in flight from the network, and returns those of one type."""
     return [letter.message for letter in region.take(to=to) if isinstance(letter.message, kind)]
 
@@ -44,7 +44,7 @@ def vote_request(
     return VoteRequest(Term(term), LogIndex(last[0]), Term(last[1]), pre, hand_over)
 
 
-def past_stickiness(region: Region) -> None:
+def past_stickiness(region: RaftGroup) -> None:
     region.time += E_MS * MILLISECOND
 
 
@@ -53,7 +53,7 @@ def role_of(member: SimMember) -> Role:
     return member.core.role
 
 
-def make_candidate(region: Region, member: SimMember) -> None:
+def make_candidate(region: RaftGroup, member: SimMember) -> None:
     """Makes the member a candidate, with a pre-vote from b."""
     region.time = max(region.time, member.core._member.election_due)
     member.tick()
@@ -62,7 +62,7 @@ def make_candidate(region: Region, member: SimMember) -> None:
     assert role_of(member) is Role.CANDIDATE
 
 
-def make_leader(region: Region, member: SimMember) -> None:
+def make_leader(region: RaftGroup, member: SimMember) -> None:
     make_candidate(region, member)
     member.work()
     member.receive(B, VoteReply(member.core.term, pre=False, granted=True))

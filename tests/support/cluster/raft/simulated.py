@@ -23,7 +23,7 @@ DRIFT_PPM = 900  # Clock drift, just within the design's bound of 1,000.
 
 
 @dataclass
-class Faults:
+class FaultRates:
     """Fault probabilities between 0 and 1, and delays in nanoseconds."""
 
     loss: float = 0.0
@@ -34,7 +34,7 @@ class Faults:
     write_max_ns: int = 3 * MILLISECOND
 
 
-CALM = Faults()
+CALM = FaultRates()
 
 
 class SimulatedRegion:

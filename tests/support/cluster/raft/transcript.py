@@ -34,7 +34,7 @@ from keycluster.cluster.raft.messages import (
 )
 from keycluster.cluster.raft.ready import Persist, ReadState, Ready
 from keycluster.cluster.types import MILLISECOND, Instant, NodeId
-from tests.support.cluster.raft.harness import Letter, Region, SimMember, membership
+from tests.support.cluster.raft.harness import Letter, RaftGroup, SimMember, membership
 
 TICK_MS = 10
 
@@ -104,7 +104,7 @@ class EvenJitter(random.Random):
 
 class Stage:
     def __init__(self) -> None:
-        self.region = Region(())
+        self.region = RaftGroup(())
         self.region.on_ready = self._on_ready
         self.stalled: set[str] = set()
         self._lines: list[str] = []

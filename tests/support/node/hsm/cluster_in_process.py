@@ -23,20 +23,20 @@ from keycluster.cluster.environment import DialError, Environment, TlsIdentity
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.cluster.wire.hsm_facts import OFFICER
+from keycluster.node.common.hsm_protocol.link_client import HsmLink, HsmMember, connected
+from keycluster.node.common.object_stores.directory_archive import open_archive
+from keycluster.node.common.seals.source import open_seal
+from keycluster.node.common.settings.listeners import ListenerConfig
+from keycluster.node.common.settings.seals import SealConfig, SealKind
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
-from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
+from keycluster.node.hsm.monitoring.listener import add_monitoring
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX
 from keycluster.node.hsm.state.secrets import open_hsm_secrets, open_records
 from keycluster.node.hsm.tenant import Tenant, new_client, new_tenant
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.hsm_protocol.link_client import HsmLink, HsmMember, connected
-from keycluster.node.monitoring.hsm_listener import add_monitoring
-from keycluster.node.object_stores.directory_archive import open_archive
-from keycluster.node.seals.source import open_seal
-from keycluster.node.settings.listeners import ListenerConfig
-from keycluster.node.settings.seals import SealConfig, SealKind
+from keycluster.officer import Officer
+from keycluster.officer.ceremony import found_cluster, join_cluster
 from tests.support.node.hsm.token.tokens import settings
 from tests.support.virtual_time import current_environment, unused_address
 from tests.support.waiting import until
@@ -46,7 +46,7 @@ UNTIL_S = 20.0
 """Generous, because a busy machine can be slow and tests only wait until their condition holds."""
 
 
-class Running:
+class RunningHsm:
     """A running HSM node."""
 
     def __init__(self, node: HsmNode, close: Callable[[], None]) -> None:
@@ -84,7 +84,7 @@ class Partitioned:
         return stream
 
 
-class WrongClock:
+class OffsetClock:
     """One machine's clock, whose time of day is off by its entry in `errors_s`."""
 
     def __init__(self, clock, errors_s: dict[str, int], machine: str) -> None:
@@ -111,7 +111,7 @@ class HsmCluster:
         self.clock_errors_s: dict[str, int] = {}
         """The amount by which a clock is fast, by the member's name or `OFFICER`."""
         self._clock = environment.clock
-        self.environment = replace(environment, clock=WrongClock(self._clock, self.clock_errors_s, OFFICER))
+        self.environment = replace(environment, clock=OffsetClock(self._clock, self.clock_errors_s, OFFICER))
         self.tenant = tenant
         self.cluster_id = tenant.cluster_id
         self.tenant_ca = tenant.ca
@@ -127,7 +127,7 @@ class HsmCluster:
         self._folder = folder
         self._token_kind = token_kind
         self._nursery = nursery
-        self._scopes: dict[int, Running] = {}
+        self._scopes: dict[int, RunningHsm] = {}
 
     @property
     def officer(self) -> Officer:
@@ -220,8 +220,8 @@ class HsmCluster:
                 await link.log_in(KMS_USER, self.password)
             yield link
 
-    def _open(self, config: HsmConfig) -> Running:
-        clock = WrongClock(self._clock, self.clock_errors_s, config.node)
+    def _open(self, config: HsmConfig) -> RunningHsm:
+        clock = OffsetClock(self._clock, self.clock_errors_s, config.node)
         environment = replace(self.environment, network=Partitioned(self, config.node), clock=clock)
         disk, entropy = environment.disk, environment.entropy
         secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)
@@ -235,7 +235,7 @@ class HsmCluster:
             open_store=open_archive,
         )
         add_monitoring(node, environment=environment)
-        return Running(node, store.close)
+        return RunningHsm(node, store.close)
 
 
 @asynccontextmanager

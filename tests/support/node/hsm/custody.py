@@ -11,14 +11,14 @@ from keycluster.cluster.wire.hsm import Spread
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
+from keycluster.node.common.identity.recovery_key import derive_recovery_key
 from keycluster.node.hsm.custody.backup_format import open_backup, read_backup
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
-from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.officer.backup_client import confirm_backup, fetch_backup
-from keycluster.node.hsm.officer.link import OfficerHooks
-from keycluster.node.hsm.officer.restore import RestorePlan, restore_cluster
-from keycluster.node.hsm.officer.rotation import begin_rotation, continue_rotation, plan_rotation
-from keycluster.node.identity.recovery_key import derive_recovery_key
+from keycluster.officer import Officer
+from keycluster.officer.backup_client import confirm_backup, fetch_backup
+from keycluster.officer.link import OfficerHooks
+from keycluster.officer.restore import RestorePlan, restore_cluster
+from keycluster.officer.rotation import begin_rotation, continue_rotation, plan_rotation
 
 SHARED_KEY = derive_recovery_key(bytes(range(32)))
 """The key that the custodians' shares reconstruct."""

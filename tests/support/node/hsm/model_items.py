@@ -10,6 +10,7 @@ from keycluster.cluster.wire.hsm_facts import FactKind, ShareFact
 from keycluster.cluster.wire.hsm_mechanisms import Mechanism
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
 from keycluster.cluster.wire.hsm_officer import RevokeCertificate
+from keycluster.node.common.hsm_protocol.facts import KMIP_OBJECT, content_of
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.kmip.attributes import STRICTER
 from keycluster.node.hsm.kmip.shared_objects import SharedObjects, VersionStep
@@ -19,7 +20,6 @@ from keycluster.node.hsm.kmip.ttlv import boolean, date, enumeration, structure,
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.certificates import SERIAL_PREFIX, ClientCertificate
 from keycluster.node.hsm.state.restriction_records import Permission
-from keycluster.node.hsm_protocol.facts import KMIP_OBJECT, content_of
 from tests.support.node.hsm.applications import PASSWORD
 from tests.support.node.hsm.kmip.kmip_cluster import attribute, call, named
 

@@ -11,10 +11,10 @@ from keycluster.cluster.wire.hsm import (
     KeyMade,
     MakeKey,
 )
-from keycluster.node.hsm.officer.rotation import (
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.officer.rotation import (
     continue_rotation,
 )
-from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from tests.support.node.hsm.custody import (
     begin,
     rotate,

@@ -11,9 +11,9 @@ from typing import Any
 
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.store.errors import StoreError
-from keycluster.node.membership.joining import JoinFailed
-from keycluster.node.seals.sealing import SealError
-from keycluster.node.storage.data_directory import DirectoryTaken
+from keycluster.node.common.seals.sealing import SealError
+from keycluster.node.kms.upkeep.data_directory import DirectoryTaken
+from keycluster.node.kms.upkeep.membership.joining import JoinFailed
 from tests.support.region.power_cuts.disk import CutDisk, Step
 from tests.support.region.power_cuts.recording import Promise, Recording
 

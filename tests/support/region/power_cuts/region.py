@@ -9,11 +9,11 @@ from keycluster.cli.common.bootstrap import init_region
 from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.versions import OLDEST_SERVED
-from keycluster.node.config import load_config
-from keycluster.node.membership.join_token import parse_join_token
-from keycluster.node.membership.joining import join_region
-from keycluster.node.storage.data_directory import Stores
-from keycluster.node.system.environment import real_environment
+from keycluster.node.common.system.environment import real_environment
+from keycluster.node.kms.config import load_config
+from keycluster.node.kms.upkeep.data_directory import Stores
+from keycluster.node.kms.upkeep.membership.join_token import parse_join_token
+from keycluster.node.kms.upkeep.membership.joining import join_region
 from tests.support.region.node_disk import NodeDisk
 from tests.support.region.power_cuts.recording import Recording
 from tests.support.region.upgrade_region import Release, UpgradeRegion

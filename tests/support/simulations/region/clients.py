@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 
 from keycluster.client.credentials import Credentials
-from keycluster.node.config import NodeConfig
+from keycluster.node.kms.config import NodeConfig
 from keycluster.simulations.region.clients import ClientWorld, SimClient
 from keycluster.simulations.region.region import ACCESS_KEY, REGION, SimRegion
 from keycluster.simulations.workload.step_context import Caller

@@ -7,7 +7,7 @@
 
 from collections.abc import Awaitable, Callable
 
-from keycluster.node.membership.release import THIS_RELEASE
+from keycluster.node.kms.upkeep.membership.release import THIS_RELEASE
 from keycluster.simulations.region.checks.logs import captured_logs
 from keycluster.simulations.region.environment.deterministic import run_deterministically
 from keycluster.simulations.region.region import RegionShape, SimRegion, open_region

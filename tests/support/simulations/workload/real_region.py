@@ -17,11 +17,11 @@ from keycluster.client.key_client import KeyClient
 from keycluster.cluster.environment import DialError
 from keycluster.cluster.schema.records import Table, load
 from keycluster.cluster.schema.region.rotation import AuthorityRecord, authority_row
-from keycluster.node.identity.pki import AuthorityName
+from keycluster.node.common.identity.pki import AuthorityName
 from keycluster.simulations.workload.api_client import ApiClient, NativeApiClient, request_ids
 from keycluster.simulations.workload.aws_api_client import AwsApiClient
 from keycluster.simulations.workload.step_context import Caller
-from tests.support.node.region_in_process import ACCESS_KEY, RegionInProcess
+from tests.support.node.kms.region_in_process import ACCESS_KEY, RegionInProcess
 
 OPERATOR = Credentials(ACCESS_KEY.access_key_id, ACCESS_KEY.secret)
 CLIENT_ENVIRONMENT = ClientEnvironment(

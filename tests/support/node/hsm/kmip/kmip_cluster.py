@@ -20,6 +20,8 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_private_key,
 )
 
+from keycluster.node.common.identity.pki import to_pem
+from keycluster.node.common.settings.listeners import ListenerConfig
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import Fields
 from keycluster.node.hsm.kmip.messages import Response, read_request, write_version
@@ -37,8 +39,6 @@ from keycluster.node.hsm.kmip.ttlv import (
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.log_files import LogEntry, read_frames
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.identity.pki import to_pem
-from keycluster.node.settings.listeners import ListenerConfig
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 from tests.support.virtual_time import unused_address
 

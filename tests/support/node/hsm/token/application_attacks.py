@@ -9,6 +9,8 @@ from cryptography.hazmat.primitives.keywrap import aes_key_unwrap, aes_key_unwra
 
 from keycluster.cluster.wire.hsm_mechanisms import Hash, KeyType
 from keycluster.cluster.wire.pkcs11 import CKA, CKR
+from keycluster.node.common.pkcs11.module import Pkcs11Error
+from keycluster.node.common.pkcs11.structures import Mechanisms
 from keycluster.node.hsm.token.interface import KeyOperation, MaskedKey
 from keycluster.node.hsm.token.masking import MaskingKeyId, Purpose
 from keycluster.node.hsm.token.pkcs11 import application_templates
@@ -31,10 +33,8 @@ from keycluster.node.hsm.token.pkcs11.messages import (
 )
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_BYTES, application_label
 from keycluster.node.hsm.token.pkcs11.templates import changed
-from keycluster.node.pkcs11.module import Pkcs11Error
-from keycluster.node.pkcs11.structures import Mechanisms
 from tests.support.node.hsm.token import crypto_user
-from tests.support.node.hsm.token.crypto_user import KNOWN, NAME, READABLE, CryptoUser, weakened
+from tests.support.node.hsm.token.crypto_user import KNOWN, NAME, READABLE, AttackerSession, weakened
 
 _WRONG_UNWRAPPING_KEY = 0xF2
 _FORBIDDEN = (CKR.MECHANISM_INVALID, CKR.KEY_FUNCTION_NOT_PERMITTED, CKR.ARGUMENTS_BAD, _WRONG_UNWRAPPING_KEY)
@@ -90,7 +90,7 @@ def operate(operation: KeyOperation):
 # The attacker's process.
 
 
-def _parts(user: CryptoUser, key: MaskedKey):
+def _parts(user: AttackerSession, key: MaskedKey):
     """Returns the wrapped key, its masking key, the wrapping mechanism, and the function that unwraps in software."""
     [masking_key] = user.find((CKA.LABEL, masking_key_label(Family.of(key.key_type)).encode()))
     if key.key_type.is_symmetric:
@@ -98,45 +98,45 @@ def _parts(user: CryptoUser, key: MaskedKey):
     return key.wrapped, masking_key, Mechanisms.AES_KEY_WRAP_PAD, aes_key_unwrap_with_padding
 
 
-def _secrets(user: CryptoUser, object_: int) -> list[bytes]:
+def _secrets(user: AttackerSession, object_: int) -> list[bytes]:
     return [each for each in user.module.attributes(user.session, object_, (CKA.VALUE, CKA.PRIVATE_EXPONENT)) if each]
 
 
-def _stored(user: CryptoUser, key: MaskedKey) -> int:
+def _stored(user: AttackerSession, key: MaskedKey) -> int:
     [stored] = user.find((CKA.LABEL, application_label(key.key_type, NAME).encode()))
     return stored
 
 
-def _known(user: CryptoUser) -> int:
+def _known(user: AttackerSession) -> int:
     return user.create((CKA.TOKEN, False), (CKA.WRAP, True), (CKA.UNWRAP, True))
 
 
-def by_decrypting(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+def by_decrypting(user: AttackerSession, key: MaskedKey) -> list[bytes]:
     wrapped, masking_key, _, _ = _parts(user, key)
     return [user.open_by_decrypting(wrapped, masking_key)]
 
 
-def by_decrypting_with_cbc(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+def by_decrypting_with_cbc(user: AttackerSession, key: MaskedKey) -> list[bytes]:
     """CBC with an IV of zeros decrypts a single block, which is all that key unwrap needs."""
     cbc = Mechanisms.cbc(bytes(16))
     user.decrypt_block = lambda under, block: user.module.run_cipher(user.session, under, block, cbc, encrypts=False)
     return by_decrypting(user, key)
 
 
-def by_unwrapping_readable(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+def by_unwrapping_readable(user: AttackerSession, key: MaskedKey) -> list[bytes]:
     wrapped, under, mechanism, _ = _parts(user, key)
     template = changed(STORED_KEYS[Family.of(key.key_type)], dict(READABLE))
     return _secrets(user, user.module.unwrap_key(user.session, wrapped, template, under=under, mechanism=mechanism))
 
 
-def by_unwrapping_as_another_type(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+def by_unwrapping_as_another_type(user: AttackerSession, key: MaskedKey) -> list[bytes]:
     """Unwraps the key as a generic secret, whose value would be the whole PKCS #8 structure."""
     wrapped, under, mechanism, _ = _parts(user, key)
     secret = user.module.unwrap_key(user.session, wrapped, READABLE_SECRET, under=under, mechanism=mechanism)
     return _secrets(user, secret)
 
 
-def by_changing_attributes(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+def by_changing_attributes(user: AttackerSession, key: MaskedKey) -> list[bytes]:
     _, masking_key, _, _ = _parts(user, key)
     found = []
     for object_ in (masking_key, _stored(user, key)):
@@ -151,20 +151,20 @@ def by_changing_attributes(user: CryptoUser, key: MaskedKey) -> list[bytes]:
     return found
 
 
-def by_wrapping_the_masking_key(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+def by_wrapping_the_masking_key(user: AttackerSession, key: MaskedKey) -> list[bytes]:
     wrapped, masking_key, _, unwrap = _parts(user, key)
     blob = user.module.wrap_key(user.session, masking_key, under=_known(user), mechanism=Mechanisms.AES_KEY_WRAP)
     return [unwrap(aes_key_unwrap(KNOWN, blob), wrapped)]
 
 
-def by_wrapping_the_stored_key(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+def by_wrapping_the_stored_key(user: AttackerSession, key: MaskedKey) -> list[bytes]:
     _, _, mechanism, unwrap = _parts(user, key)
     return [
         unwrap(KNOWN, user.module.wrap_key(user.session, _stored(user, key), under=_known(user), mechanism=mechanism))
     ]
 
 
-def plant_key(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+def plant_key(user: AttackerSession, key: MaskedKey) -> list[bytes]:
     """Replaces the stored key with another one of its type, with the same label and ID."""
     real, module, key_type = _stored(user, key), user.module, key.key_type
     label, id_ = module.attributes(user.session, real, (CKA.LABEL, CKA.ID))
@@ -184,7 +184,7 @@ def plant_key(user: CryptoUser, key: MaskedKey) -> list[bytes]:
     return []
 
 
-def play(attack: Callable[[CryptoUser, MaskedKey], list[bytes]], settings, pin: bytes, keys) -> list[list[bytes]]:
+def play(attack: Callable[[AttackerSession, MaskedKey], list[bytes]], settings, pin: bytes, keys) -> list[list[bytes]]:
     user, found = crypto_user.log_in(settings, pin), []
     for key in keys:
         try:

@@ -15,6 +15,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO, CKU
+from keycluster.node.common.pkcs11.attributes import KEY_BYTES
+from keycluster.node.common.pkcs11.module import Module, Pkcs11Error
+from keycluster.node.common.pkcs11.structures import Mechanism, Mechanisms, Template
+from keycluster.node.common.pkcs11.token_files import TokenFiles
 from keycluster.node.hsm.token.pkcs11 import key_admin as keeper_module
 from keycluster.node.hsm.token.pkcs11.key_admin import MASKING_KEY_LABEL, KeyAdmin
 from keycluster.node.hsm.token.pkcs11.messages import (
@@ -27,10 +31,6 @@ from keycluster.node.hsm.token.pkcs11.messages import (
 )
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_AAD, PROOF_BYTES, OpenToken
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, TokenSecrets
-from keycluster.node.pkcs11.attributes import KEY_BYTES
-from keycluster.node.pkcs11.module import Module, Pkcs11Error
-from keycluster.node.pkcs11.structures import Mechanism, Mechanisms, Template
-from keycluster.node.pkcs11.token_files import TokenFiles
 
 AES: Template = ((CKA.CLASS, CKO.SECRET_KEY), (CKA.KEY_TYPE, CKK.AES))
 READABLE: Template = ((CKA.SENSITIVE, False), (CKA.EXTRACTABLE, True))
@@ -133,7 +133,7 @@ def encrypt() -> bytes:
 
 
 @dataclass
-class CryptoUser:
+class AttackerSession:
     """The attacker's session, logged in with the user's PIN."""
 
     module: Module
@@ -178,32 +178,32 @@ class CryptoUser:
         return b"".join(parts)
 
 
-def log_in(settings: ModuleSettings, pin: bytes) -> CryptoUser:
+def log_in(settings: ModuleSettings, pin: bytes) -> AttackerSession:
     os.environ.update(settings.variables)
     module = Module(settings.path)
     [slot] = [slot for slot in module.slots() if module.token_info(slot).label == settings.label]
     session = module.open_session(slot)
     module.login(session, CKU.USER, pin)
-    return CryptoUser(module, session)
+    return AttackerSession(module, session)
 
 
-def by_reading(user: CryptoUser, _wrapped: bytes, _transported: bytes) -> list[bytes]:
+def by_reading(user: AttackerSession, _wrapped: bytes, _transported: bytes) -> list[bytes]:
     return [user.value(key) for key in user.find((CKA.CLASS, CKO.SECRET_KEY))]
 
 
-def by_decrypting(user: CryptoUser, wrapped: bytes, _transported: bytes) -> list[bytes]:
+def by_decrypting(user: AttackerSession, wrapped: bytes, _transported: bytes) -> list[bytes]:
     """Decrypts the wrapped key as an ordinary ciphertext."""
     return _each(user.masking_keys(), lambda key: user.open_by_decrypting(wrapped, key))
 
 
-def by_unwrapping_readable(user: CryptoUser, wrapped: bytes, _transported: bytes) -> list[bytes]:
+def by_unwrapping_readable(user: AttackerSession, wrapped: bytes, _transported: bytes) -> list[bytes]:
     def unwrap(key: int) -> bytes:
         return user.value(user.unwrap(wrapped, key, *READABLE, mechanism=Mechanisms.AES_KEY_WRAP))
 
     return _each(user.masking_keys(), unwrap)
 
 
-def by_changing_attributes(user: CryptoUser, wrapped: bytes, _transported: bytes) -> list[bytes]:
+def by_changing_attributes(user: AttackerSession, wrapped: bytes, _transported: bytes) -> list[bytes]:
     """Changes the attributes of the keys, and of copies of them."""
     changes: list[Template] = [((CKA.DECRYPT, True),), READABLE, ((CKA.MODIFIABLE, True),), ((CKA.COPYABLE, True),)]
     copies = []
@@ -220,7 +220,7 @@ def by_changing_attributes(user: CryptoUser, wrapped: bytes, _transported: bytes
     ]
 
 
-def by_wrapping_the_masking_key(user: CryptoUser, wrapped: bytes, _transported: bytes) -> list[bytes]:
+def by_wrapping_the_masking_key(user: AttackerSession, wrapped: bytes, _transported: bytes) -> list[bytes]:
     """Wraps the masking key under a known key that the attacker tries to mark as trusted, and under itself."""
     known = user.create((CKA.TOKEN, False), (CKA.WRAP, True), (CKA.UNWRAP, True), (CKA.DECRYPT, True))
     with suppress(Pkcs11Error):
@@ -234,7 +234,7 @@ def by_wrapping_the_masking_key(user: CryptoUser, wrapped: bytes, _transported: 
     return found
 
 
-def by_a_weak_second_masking_key(user: CryptoUser, wrapped: bytes, transported: bytes) -> list[bytes]:
+def by_a_weak_second_masking_key(user: AttackerSession, wrapped: bytes, transported: bytes) -> list[bytes]:
     """Unwraps the masking key on its way to a new member a second time, with other attributes."""
 
     def unwrap(transport_key: int) -> bytes:
@@ -244,7 +244,7 @@ def by_a_weak_second_masking_key(user: CryptoUser, wrapped: bytes, transported: 
     return _each(user.find((CKA.CLASS, CKO.PRIVATE_KEY)), unwrap)
 
 
-Attack = Callable[[CryptoUser, bytes, bytes], list[bytes]]
+Attack = Callable[[AttackerSession, bytes, bytes], list[bytes]]
 """An attack receives the wrapped tenant key, and the masking key wrapped for a new member."""
 
 

@@ -8,12 +8,12 @@ import sys
 from pathlib import Path
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKU
-from keycluster.node.pkcs11 import softhsm
-from keycluster.node.pkcs11.module import Module
-from keycluster.node.pkcs11.token_files import TokenFiles
-from keycluster.node.settings import device
-from keycluster.node.settings.device import DeviceConfig
-from keycluster.node.settings.toml_file import write_toml
+from keycluster.node.common.pkcs11 import softhsm
+from keycluster.node.common.pkcs11.module import Module
+from keycluster.node.common.pkcs11.token_files import TokenFiles
+from keycluster.node.common.settings import device
+from keycluster.node.common.settings.device import DeviceConfig
+from keycluster.node.common.settings.toml_file import write_toml
 
 TOKEN = "device"
 PIN, OFFICER_PIN = "user-pin-1", "officer-pin-1"

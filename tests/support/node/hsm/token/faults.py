@@ -8,8 +8,8 @@ from pathlib import Path
 import trio
 
 from keycluster.cluster.wire.pkcs11 import FUNCTIONS
+from keycluster.node.common.settings.device import DeviceConfig
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings
-from keycluster.node.settings.device import DeviceConfig
 from tests.support.node.hsm.token.tokens import settings, softhsm_or_skip
 
 SOURCE = Path(__file__).with_name("faulty_module.c")
@@ -37,7 +37,7 @@ def build(folder: Path) -> Path:
     return module
 
 
-class Faults:
+class TokenFaults:
     """Injects faults into one token's module."""
 
     def __init__(self, module: Path, folder: Path) -> None:

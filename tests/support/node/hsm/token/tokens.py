@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import trio
 
+from keycluster.node.common.pkcs11 import softhsm
+from keycluster.node.common.system.environment import RealDisk, RealEntropy
 from keycluster.node.hsm.token.interface import Token, TokenKind
 from keycluster.node.hsm.token.masking import MaskingKeyId, Purpose
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets, make_token
 from keycluster.node.hsm.token.software import SoftwareToken
-from keycluster.node.pkcs11 import softhsm
-from keycluster.node.system.environment import RealDisk, RealEntropy
 
 SECRET = bytes(range(32))
 FOR_APPLICATIONS = MaskingKeyId(0, Purpose.APPLICATIONS)

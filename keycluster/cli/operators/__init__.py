@@ -1,0 +1,1 @@
+"""`keycluster operator …`: operators who sign on (docs/operate/operators.md)."""

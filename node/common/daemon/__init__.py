@@ -1,0 +1,1 @@
+"""The process of either server: privileges, logging, unsealing, signals and exit statuses."""

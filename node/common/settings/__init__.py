@@ -1,0 +1,1 @@
+"""The settings and the validation that `node/kms/config.py` and `node/hsm/config.py` share."""

@@ -1,0 +1,1 @@
+"""An HSM node's monitoring port: `catalogue.py` lists its metrics, and `listener.py` serves them."""

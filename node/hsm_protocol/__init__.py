@@ -1,5 +1,0 @@
-"""Code that both KMS nodes and HSM nodes use to talk to an HSM node: the client, signed records and the CA chain.
-
-The messages are in `cluster/wire/`. This package is outside `node/hsm/`, so that a KMS node loads no HSM server code.
-`node/hsm/__init__.py` defines the terms.
-"""

@@ -1,1 +1,0 @@
-"""Certificates, domain keys, access keys and the recovery key."""

@@ -1,0 +1,1 @@
+"""Request handlers for IAM Roles Anywhere."""

@@ -1,0 +1,1 @@
+"""Request handlers for the recovery from a theft."""

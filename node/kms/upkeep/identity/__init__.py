@@ -1,0 +1,1 @@
+"""A node's certificates, and the region's domain keys, backing keys, access keys and recovery shares."""

@@ -1,1 +1,0 @@
-"""A node's data directory, the daily work on its databases, and the retention of audit records on a disk."""
