@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from keycluster.cluster.schema.multi_region.records import ROW_PREFIX
 from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.schema.region.members import load_members
 from keycluster.cluster.schema.region.rotation import (
@@ -48,6 +49,8 @@ def _percent(place: Place | None) -> int:
     table, key = place
     if table != Table.KEYS:
         return 0 if table < Table.KEYS else ALL - 1
+    if key.startswith(ROW_PREFIX):  # Multi-Region keys sort after all others, and their ids aren't hexadecimal.
+        return ALL - 1
     return int(key[:4], 16) * ALL >> 16
 
 
