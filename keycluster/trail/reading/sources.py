@@ -163,7 +163,7 @@ class DirectorySource:
     def _entries(self, folder: str) -> list[str]:
         """Lists a directory, sorted as the full names of its files would be. A missing directory is empty."""
         try:
-            with os.scandir(self._path(folder)) as entries:
+            with os.scandir(self._path(folder.removesuffix("/"))) as entries:
                 # Follows symbolic links: an account's directory may be linked from elsewhere.
                 return sorted(f"{folder}{entry.name}{'/' if entry.is_dir() else ''}" for entry in entries)
         except FileNotFoundError:
