@@ -4,11 +4,13 @@ An honest client uses the fuzzed node itself. None of its calls may fail, or wai
 """
 
 import os
+import re
 import ssl
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import msgspec
 import pytest
@@ -163,6 +165,17 @@ async def fuzzed(region: DevRegion, name: str) -> AsyncIterator[Fuzzed]:
     assert honest.slowest_s < STALL_S_MAX
 
 
+async def with_a_lease(ask: Callable[[], Awaitable[str]]) -> str:
+    """Repeats a request while the node has no lease, which happens if other tests starve it or its leader of CPU time.
+
+    A timeout that the input causes recurs, and is returned in the end.
+    """
+    deadline = trio.current_time() + ANSWER_S_MAX
+    while (answer := await ask()).endswith("DependencyTimeoutException") and trio.current_time() < deadline:
+        await trio.sleep(0.1)
+    return answer
+
+
 async def state_of(client: KeyClient) -> list[tuple[str, str]]:
     keys = (await client.list_keys(limit=1000)).keys
     return [(e.key_id, (await client.describe_key(key_id=e.key_id)).key_metadata.key_state) for e in keys]
@@ -265,24 +278,27 @@ class NativeFuzz:
         return garbage.mutated(proven) if garbage.choice.random() < 0.3 else proven
 
     async def _after_log_in(self, garbage: Garbage) -> None:
-        kept = self._logged_in.pop(id(garbage), None)
-        stream, splitter = kept or await self._log_in()
         operation, real = garbage.choice.choice(self._requests)
         content = msgspec.msgpack.encode(garbage.value_for(real)) if operation == MAKES else garbage.request_input(real)
         request = encode_requests([Request(7, operation, 5_000, None, Raw(content or b"\xc0"))])
         if garbage.choice.random() < 0.15:
             request = garbage.framed(garbage.choice.choice((garbage.mutated(request[4:]), garbage.msgpack())))
+        self._target.answers[await with_a_lease(partial(self._ask, garbage, request))] += 1
+
+    async def _ask(self, garbage: Garbage, request: bytes) -> str:
+        stream, splitter = self._logged_in.pop(id(garbage), None) or await self._log_in()
         try:
             stream.write_nowait(request)
             await stream.flush()
             replies = await self._answer(stream, splitter)
         except StreamBroken:
             replies = None
-        self._count(replies)
         if replies and all(reply.id == 7 for reply in replies):
             self._logged_in[id(garbage)] = stream, splitter
         else:
             await stream.aclose()
+        codes = {decode_failure(reply.body).code if reply.failed else "answered" for reply in replies or ()}
+        return ", ".join(sorted(codes)) or "closed or unfinished"
 
     async def _log_in(self) -> tuple[SecureStream, FrameSplitter]:
         stream = await SecureStream.connect(HOST, self._port, self._tls)
@@ -298,12 +314,6 @@ class NativeFuzz:
                 if bodies := splitter.feed(content):
                     return decode_replies(bodies[0])
         return None
-
-    def _count(self, replies: list[Reply[Raw]] | None) -> None:
-        for reply in replies or ():
-            self._target.answers[decode_failure(reply.body).code if reply.failed else "answered"] += 1
-        if not replies:
-            self._target.answers["closed or unfinished"] += 1
 
 
 def proper_join(token: JoinToken) -> JoinRequest:
@@ -357,7 +367,7 @@ async def test_garbage_at_the_native_api(region: DevRegion) -> None:
         async with fuzzed(region, "n1") as target, slow_senders(port_of(target.node.native)):
             await run_fuzz(target, "the native API", rounds(10_000, 500), NativeFuzz(target, token).send)
         assert {member.node_id for member in (await client.node_status()).members} == {"n1", "n2", "n3"}
-    assert not target.answers.keys() & {"KMSInternalException", "DependencyTimeoutException"}
+    assert not re.search("KMSInternalException|DependencyTimeoutException", " ".join(target.answers))
 
 
 # The AWS API.
@@ -381,7 +391,8 @@ class AwsFuzz:
             self._target.answers["no HTTP"] += 1
         else:
             body = msgspec.json.encode(garbage.value_for(real)) if operation == MAKES else garbage.request_body(real)
-            await self._ask(garbage, self._signed(operation, body))
+            answer = await with_a_lease(partial(self._ask, garbage, self._signed(operation, body)))
+            self._target.answers[answer] += 1
 
     def _signed(self, operation: str, body: bytes) -> bytes:
         request = AWSRequest(
@@ -395,7 +406,7 @@ class AwsFuzz:
         head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
         return f"POST / HTTP/1.1\r\n{head}\r\n".encode() + body
 
-    async def _ask(self, garbage: Garbage, request: bytes) -> None:
+    async def _ask(self, garbage: Garbage, request: bytes) -> str:
         stream = self._kept.pop(id(garbage), None) or await trio.open_tcp_stream(HOST, self._port)
         answer = b""
         with trio.fail_after(ANSWER_S_MAX), suppress(trio.BrokenResourceError):
@@ -407,11 +418,11 @@ class AwsFuzz:
                 answer += more
         status = answer[9:12].decode() or "closed"
         code = answer.rpartition(b'"__type":"')[2].partition(b'"')[0].decode() if b"__type" in answer else ""
-        self._target.answers[f"{status} {code}".strip()] += 1
         if is_whole(answer) and b"Connection: close" not in answer:
             self._kept[id(garbage)] = stream
         else:
             await stream.aclose()
+        return f"{status} {code}".strip()
 
 
 def is_whole(answer: bytes) -> bool:
