@@ -1,6 +1,7 @@
 """Builds the manual into a searchable site with Zensical, and fails on a broken link or anchor: `make docs`.
 
-The pages are written for a checkout, so Zensical gets an adapted copy. The navigation follows the manual's indexes.
+The pages are written for a checkout, so Zensical gets an adapted copy. The navigation follows the lists of the manual's
+index. Pages that those omit, the internals, can be reached only by links.
 """
 
 import json
@@ -8,40 +9,48 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-LINK: Final = re.compile(r"\[(?P<text>(?:[^\[\]]|\[\w+\])+)\]\((?P<path>[\w./-]+)(?:#[^)\s]*)?\)")
+LINK: Final = re.compile(r"\[(?P<text>(?:[^\[\]]|\[\w+\])+)\]\((?P<path>[\w./-]+)(?P<anchor>#[^)\s]*)?\)")
 SECTION: Final = re.compile(r"^- \*\*(.+?):\*\*(.*(?:\n  .*)*)", re.MULTILINE)
 OUTPUT_FENCE: Final = re.compile(r"^```(?:sh|python)\n(?:(?!```).*\n)*```\n\n```text$", re.MULTILINE)
 """A command or program, up to the fence of its output, which would look like more commands without a title."""
+NOT_SEARCHED: Final = "---\nsearch:\n  exclude: true\n---\n\n"
+STYLE: Final = ".md-typeset td code { word-break: normal; }\n"
+"""The theme would break a word in a narrow column."""
 SETTINGS: Final = {
     "site_name": "Keycluster",
     # Without web fonts, the site needs no internet access.
     "theme": {"font": False, "features": ["navigation.tabs", "navigation.footer", "content.code.copy"]},
+    "extra_css": ["style.css"],
 }
 
 
-def navigation(docs: Path, index: Path) -> list[object]:
-    """Returns a page, followed by the sections that it lists if it is an index."""
-    entries: list[object] = [str(index.relative_to(docs))]
-    for title, links in SECTION.findall(index.read_text()) if index.name == "README.md" else ():
-        pages = {text: navigation(docs, index.parent / path) for text, path in LINK.findall(links)}
-        entries.append({title: [{text: listed if listed[1:] else listed[0]} for text, listed in pages.items()]})
-    return entries
+def navigation(index: str) -> dict[str, dict[str, str]]:
+    """Returns the title and path of each page in each of the index's lists."""
+    return {
+        section: {link["text"]: link["path"] for link in LINK.finditer(links)}
+        for section, links in SECTION.findall(index)
+    }
 
 
-def adapted(docs: Path, page: Path) -> str:
-    """Returns the page for the site, which names the checkout's other files instead of linking to them."""
+def adapted(page: Path, places: Mapping[Path, Path], checkout: Path) -> str:
+    """Returns the page for the site, which names the checkout's other files instead of linking to them.
+
+    `places` has the path in the site of each file that is copied there.
+    """
 
     def replace(link: re.Match[str]) -> str:
         target = (page.parent / link["path"]).resolve()
         if not target.exists():
             raise SystemExit(f"{page}: broken link to {link['path']}")
-        if target.is_relative_to(docs):
-            return link[0]
-        path = str(target.relative_to(docs.parent))
+        if target in places:
+            place = places[target].relative_to(places[page].parent, walk_up=True)
+            return f"[{link['text']}]({place}{link['anchor'] or ''})"
+        path = str(target.relative_to(checkout))
         return f"`{path}`" if path.endswith(link["text"]) else f"{link['text']} (`{path}`)"
 
     text = OUTPUT_FENCE.sub(r'\g<0> title="Output"', LINK.sub(replace, page.read_text()))
@@ -52,11 +61,18 @@ def adapted(docs: Path, page: Path) -> str:
 def build(docs: Path, output: Path) -> int:
     """Replaces `output` with a directory that has the site in `site`. Returns Zensical's exit status."""
     shutil.rmtree(output, ignore_errors=True)
-    copy = output / "docs"
+    copy, checkout = output / "docs", docs.parent
     shutil.copytree(docs, copy)
-    for page in docs.rglob("*.md"):
-        (copy / page.relative_to(docs)).write_text(adapted(docs, page))
-    (output / "mkdocs.yml").write_text(json.dumps({**SETTINGS, "nav": navigation(copy, copy / "README.md")}))
+    places = {path: path.relative_to(docs) for path in docs.rglob("*") if path.is_file()}
+    places[checkout / "CHANGELOG.md"] = Path("changelog.md")
+    sections = navigation(adapted(docs / "README.md", places, checkout))
+    listed = {"README.md", *(path for pages in sections.values() for path in pages.values())}
+    for page, place in places.items():
+        if page.suffix == ".md":
+            (copy / place).write_text(("" if str(place) in listed else NOT_SEARCHED) + adapted(page, places, checkout))
+    (copy / "style.css").write_text(STYLE)
+    tabs = [{section: [{title: path} for title, path in pages.items()]} for section, pages in sections.items()]
+    (output / "mkdocs.yml").write_text(json.dumps({**SETTINGS, "nav": [{"Home": "README.md"}, *tabs]}))
     return subprocess.run([sys.executable, "-m", "zensical", "build", "--strict"], cwd=output, check=False).returncode
 
 

@@ -68,7 +68,7 @@ def build_tree(tree: Path, architecture: Architecture, *, wheel: Path, native: P
     for template in (tree / PACKAGES / "keycluster/templates").iterdir():
         place = "usr/lib/systemd/system" if template.suffix in (".service", ".timer") else f"{DOCS}/examples"
         write(tree / "system" / place / template.name, template.read_text())
-    for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "docs").rglob("*.svg")):
+    for page in (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "docs").rglob("*.svg")):
         write(tree / "system" / DOCS / page.relative_to(ROOT), page.read_text())
     (tree / "system/usr/bin").mkdir()
     (tree / "system/usr/bin/keycluster").symlink_to("../lib/keycluster/current/bin/keycluster")
