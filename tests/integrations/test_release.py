@@ -140,16 +140,16 @@ def test_quick_start(release: Path, source: str, tmp_path: Path) -> None:
     pip = [sys.executable, "-m", "pip", "--python", home / ".venv", "--quiet", "--disable-pip-version-check"]
     subprocess.run([*pip, "install", "--no-compile", requirement], cwd=home, check=True)
 
-    start, use, use_aws = blocks("sh", README)["Quick start"]
+    _, start, use_aws, use = blocks("sh", README)["Quick start"]
     [script] = blocks("python", README)["Quick start"]
     variables = {"HOME": str(home), "PATH": f"{Path(program('aws')).parent}:{os.defpath}", "SCRIPT": script}
     start = start.replace("keycluster dev", "exec keycluster dev")
     with ServerProcess("-c", f"cd {home}\n{start}", log=tmp_path / "dev.log", program=("bash",), env=variables) as dev:
         dev.wait_for_line("Ctrl-C")
         rest = 'python -c "$SCRIPT"\nkeycluster config template keycluster.service\nkeycluster -V\nkeycluster status'
-        commands = ["bash", "-euo", "pipefail", "-c", f"source .venv/bin/activate\n{use}{use_aws}{rest}"]
+        commands = ["bash", "-euo", "pipefail", "-c", f"source .venv/bin/activate\n{use_aws}{use}{rest}"]
         shown = subprocess.run(commands, cwd=home, env=variables, stdout=subprocess.PIPE, text=True, check=True).stdout
-    assert re.search(r"""^hello\n"arn:aws:kms:.*"\nb'4111 1111'$""", shown, re.MULTILINE)
+    assert re.search(r"""^"arn:aws:kms:.*"\n.*\nhello\nb'4111 1111'$""", shown, re.MULTILINE)
     assert f"ExecStart={home}/.venv/bin/keycluster node run " in shown
     assert VERSION in shown
     assert len(re.findall(rf"(?m) {COMMIT[:8]}$", shown)) == 3, "each node's row in `status`"

@@ -45,14 +45,14 @@ def is_listening(node):
 
 
 def test_the_quick_start_runs_and_its_nodes_end_with_dev(tmp_path, variables, run):
-    start, use, use_aws = blocks("README.md", "Quick start", "sh")
+    _, start, use_aws, use = blocks("README.md", "Quick start", "sh")
     [script] = blocks("README.md", "Quick start", "python")
     endpoints = tmp_path / "my-region/endpoints.json"
     with subprocess.Popen(start.splitlines()[-1].split(), cwd=tmp_path, env=variables) as dev:
         try:
             wait_for(lambda: endpoints.exists() or dev.poll() is not None)
             nodes = json.loads(endpoints.read_text())["regions"]["us-east-1"]["nodes"]
-            assert "\nhello\n" in run("bash", "-ec", f"{use}{use_aws}keycluster status")
+            assert "\nhello\n" in run("bash", "-ec", f"{use_aws}{use}keycluster status")
             assert "4111 1111" in run(sys.executable, "-c", script)
             assert all(map(is_listening, nodes))
         finally:
