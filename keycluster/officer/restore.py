@@ -147,7 +147,10 @@ class RestoreReport:
 def check_token_kind(config: HsmConfig, backup: BackupFile) -> None:
     """Raises `OfficerFailed` unless the node's token can import the backup's keys."""
     if backup.member.token != config.token.kind.value:
-        raise OfficerFailed(f"the backup needs a {backup.member.token} token, not a {config.token.kind.value} token")
+        raise OfficerFailed(
+            f"the backup needs a {backup.member.token} token, not a {config.token.kind.value} token: change the "
+            "[token] table in the configuration"
+        )
 
 
 async def check_cluster_is_lost(

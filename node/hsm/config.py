@@ -115,10 +115,10 @@ class HsmConfig:
 
 
 class _Token(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The token that holds the keys."""
+    """The member's key storage: a software token or a PKCS #11 token. All members must have the same kind."""
 
     kind: str
-    """`"pkcs11"`, or `"software"` for sealed files in the data directory. It can't be changed later."""
+    """`"pkcs11"`, or `"software"` for encrypted files in the data directory. It can't be changed later."""
     label: str | UnsetType = UNSET
     """The PKCS #11 token's label, at most 32 bytes."""
     module: str | UnsetType = UNSET
@@ -153,10 +153,12 @@ class _Limits(Struct, forbid_unknown_fields=True, kw_only=True):
     uses_per_second: int = USES_PER_SECOND_DEFAULT
     """Rate limit for encryptions and decryptions on this node. Each crypto user has its own, of the same size."""
     log_days: int = KEEP_DAYS_DEFAULT
-    """Number of days for which the node's own [log](../hsm/cluster.md#the-log) is kept, up to 36500."""
+    """Number of days for which the node's own [log](../hsm/cluster.md#the-log) is kept, up to 36500. The default
+    is 400. A file expires only once another member's clock agrees."""
     log_bytes: int | UnsetType = UNSET
-    """Size limit for the log, at least 1048576. Without it, files are deleted early only if their disk runs short.
-    Exactly 4294967296, which earlier releases wrote by themselves, counts as not set."""
+    """Size limit for the log, at least 1048576. Without it, files are deleted early, with a warning, only if less
+    than 3 GiB of their disk is free and they take over a tenth of it. Exactly 4294967296, which earlier releases wrote
+    by themselves, counts as not set."""
     cut_off_seconds: int = 0
     """Maximum time that this node serves while it is [cut off](../reference/hsm.md#partitions) from the other members,
     and so may miss revocations: 10 to 2592000, or 0 for no limit."""

@@ -282,7 +282,7 @@ def has_tenant(folder: Path, *, disk: Disk) -> bool:
 def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
     """Decrypts the HSM cluster's CA. Raises `TenantMissing` if it is missing, unreadable or doesn't decrypt."""
     if not has_tenant(folder, disk=disk):
-        raise TenantMissing(f"{folder} has no tenant: `keycluster hsm init` creates one")
+        raise TenantMissing(f"{folder} isn't a tenant directory: `keycluster hsm init` creates one")
     try:
         seal = open_passphrase_seal(passphrase, data=folder, disk=disk, name=OFFICER_NAME)
         sealed = msgspec.msgpack.decode(open_bytes(read_sealed(folder, disk, OFFICER_NAME), seal), type=_Sealed)

@@ -81,7 +81,7 @@ async def explained(error: TokenError, config: HsmConfig, secrets: HsmSecrets | 
         return error
     return TokenFailed(
         f"{error}. The module can't be a member's token, because it fails these checks of `keycluster hsm probe`: "
-        f"{'; '.join(missing)}. A new cluster can use the software token, with a hardware seal (docs/hsm/tokens.md)"
+        f"{'; '.join(missing)}. A new cluster can use the software token, with a hardware seal (docs/hsm/hardware.md)"
     )
 
 

@@ -62,7 +62,7 @@ async def test_certificates_are_revoked_one_by_one_or_with_their_name(desk, tmp_
             assert "there is no KMIP client" in await officer.run("service-user", "delete", name, status=1)
         assert (await officer.run("service-user", "delete", "kmip/pay/db"))["CertificatesRevoked"]
         third, _ = await officer.certify("pay/db", "third")
-        assert "is shut out" in officer.stderr
+        assert "is blocked" in officer.stderr
         await officer.run("service-user", "set", "kmip/pay/db")
         assert [await refusals(files) for files in (never_seen, second, third)] == [{DENIED}, {DENIED}, {""}]
         assert sorted((await officer.states()).values()) == ["revoked"] * 3 + ["valid"]

@@ -57,7 +57,7 @@ EXPECTED: Final = (
     LinkLost,
     ConfigError,
 )
-PASSPHRASE_QUESTION: Final = "Passphrase of the tenant's directory"  # noqa: S105
+PASSPHRASE_QUESTION: Final = "Passphrase of the tenant directory"  # noqa: S105
 NOT_REACHED: Final = 1
 """The exit status if an HSM node hasn't acknowledged an update, or isn't serving."""
 NOT_DURABLE_TEXT: Final = (

@@ -51,8 +51,8 @@ def state_lines(statuses: Statuses) -> list[str]:
         lines.append("every key is in a backup")
     if count := max((each.decrypt_only_keys for each in states.values()), default=0):
         lines.append(
-            f"key store keys that only decrypt: {count:,}. New material needs a backup, and all members serving with "
-            "capacity in their tokens"
+            f"key store keys that only decrypt: {count:,}. They encrypt again after the next backup, if all members "
+            "serve and have room for more keys"
         )
     if unknown:
         lines.append(f"not checked: whether a backup has all keys of {', '.join(unknown)}")
@@ -62,8 +62,8 @@ def state_lines(statuses: Statuses) -> list[str]:
 def old_material_lines(statuses: Statuses) -> list[str]:
     count = max((each.exposed_keys for each in backup_states(statuses).values()), default=0)
     text = (
-        f"warning: key store keys that still encrypt with material from before the rotation: {count:,}. New material "
-        "needs a backup, and all members serving with capacity in their tokens"
+        f"warning: key store keys that still encrypt with material from before the rotation: {count:,}. They switch "
+        "with the next backup, if all members serve and have room for more keys"
     )
     return [text] if count else []
 

@@ -257,7 +257,7 @@ def _set_store(
         return await set_backup_store(officer, request(_stored_days(records)))
 
     statuses, is_done = with_officer(options, act)
-    lines = [] if is_done else ["the setting is stored, but doesn't work at every member yet. They keep trying"]
+    lines = [] if is_done else ["the setting is stored, but doesn't work at every member yet. The members keep trying"]
     output.result(states_json(statuses), lines=[*state_lines(statuses), *lines])
     return 0 if is_done else NOT_REACHED
 
@@ -315,12 +315,15 @@ def restore(options: argparse.Namespace, output: Output) -> None:
         check_token_kind(config, file)
         if not has_tenant(directory, disk=disk):
             if not options.new_tenant:
-                raise CommandFailed(f"{directory} has no tenant", hint="--new-tenant recreates it from the backup")
+                raise CommandFailed(f"{directory} isn't a tenant directory", hint="--new-tenant recreates a lost one")
             return None, read_secret(options.passphrase_file, f"New {PASSPHRASE_QUESTION.lower()}", confirm=True)
         passphrases = read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION)
         tenant = unlock_tenant(directory, passphrases, disk=disk)
         if tenant.cluster_id != header.cluster_id:
-            raise CommandFailed(f"this is a backup of {header.cluster_id}, but {directory} is for {tenant.cluster_id}")
+            raise CommandFailed(
+                f"this is a backup of {header.cluster_id}, but {directory} is for {tenant.cluster_id}",
+                hint="give a backup and a tenant directory of the same cluster",
+            )
         if header.ca not in tenant.chain.cas:
             hint = "if the directory is a copy from before a rotation, give a new one and --new-tenant"
             raise CommandFailed(f"{options.backup} wasn't signed under the CA in {directory}", hint=hint)
@@ -373,7 +376,7 @@ def restore(options: argparse.Namespace, output: Output) -> None:
 def _restore_lines(report: RestoreReport, plan: RestorePlan, options: argparse.Namespace) -> Sequence[str]:
     file = plan.backup.file
     key = f"recovery key {file.recovery_key_id}"
-    full = f"the token is full: {report.decrypt_only:,} key store keys can only decrypt"
+    full = f"the key storage is full: {report.decrypt_only:,} key store keys can only decrypt"
     return [
         f"{file.header.cluster_id} is restored; its only member is {report.member.node}",
         quorum_text(report.quorum),
@@ -388,10 +391,10 @@ def _restore_lines(report: RestoreReport, plan: RestorePlan, options: argparse.N
         *([full] if report.decrypt_only else []),
         f"everything else that changed after {when(file.header.created_at / SECOND)} is undone, including:",
         f"  the officer's commands that {options.tenant / JOURNAL_NAME} doesn't list"
-        + (", which are all: the directory is new" if plan.tenant is None else ""),
+        + (", which is all of them, because the directory is new" if plan.tenant is None else ""),
         "  passwords that users have changed, and keys that they have revoked, deleted or destroyed",
         *(
-            [f"  revocations among the {report.shares:,} key shares, which `hsm user keys` lists"]
+            [f"  any unsharing of keys: check the {report.shares:,} key shares that `hsm user keys` lists"]
             if report.shares
             else []
         ),
@@ -400,7 +403,7 @@ def _restore_lines(report: RestoreReport, plan: RestorePlan, options: argparse.N
         *([f"     first make sure that {options.config} has a [device] table"] if report.device_keys else []),
         "  2. add a member in another AZ: keycluster hsm join",
         "  3. turn automatic backups on again: keycluster hsm backup enable",
-        "     key stores' keys only decrypt until then, or until: keycluster hsm backup create",
+        "     key store keys can only decrypt until you do that, or run `keycluster hsm backup create`",
         f"  4. for each region: keycluster hsm register; if {KMS_USER}'s password has changed, set and update it",
         "     the region's `keycluster doctor` then names the KMS keys whose material is missing",
         "  5. issue new credentials to applications, which don't know the new members",

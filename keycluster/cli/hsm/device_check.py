@@ -33,7 +33,7 @@ def check_device(options: argparse.Namespace, output: Output) -> None:
     with failing_on(ConfigError):
         config = load_hsm_config(options.config)
     if config.device is None:
-        raise CommandFailed(f"{options.config} has no [device] table", hint="see docs/hsm/device.md")
+        raise CommandFailed(f"{options.config} has no [device] table", hint="see docs/hsm/hardware.md")
     if config.data.exists():
         become_owner(config.data)
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())  # The log would repeat this command's error.

@@ -22,8 +22,8 @@ CAUSES: Final = {
     "USER_LOCKED_OUT": "kmsuser is locked after wrong passwords: `hsm service-user set kmsuser` unlocks it",
     "USER_LOGGED_IN": "another client is logged in as kmsuser",
     "CLUSTER_NOT_FOUND": "the HSM cluster isn't registered: see `hsm register`",
-    "INSUFFICIENT_CLOUDHSM_HSMS": "the HSM cluster has too few members",
-    "NETWORK_ERRORS": "the region's nodes can't reach a member of the HSM cluster",
+    "INSUFFICIENT_CLOUDHSM_HSMS": "the HSM cluster's members respond, but none serves: see `hsm status`",
+    "NETWORK_ERRORS": "no member responds at the known addresses: start one, or update them with `hsm register`",
 }
 """Explanations of AWS's connection error codes."""
 
@@ -40,7 +40,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     create.add_argument("name", metavar="NAME", help="the store's name")
     create.add_argument("--cluster", required=True, metavar="ID", help="the id that `hsm register` printed")
     create.add_argument(
-        "--trust-anchor", type=Path, required=True, metavar="FILE", help="ca.pem in the tenant's directory"
+        "--trust-anchor", type=Path, required=True, metavar="FILE", help="ca.pem in the tenant directory"
     )
     create.add_argument(
         "--password-file",

@@ -76,7 +76,7 @@ def _finish(checker: LogChecker, damage: str, output: Output) -> int:
         return 1
     if not output.json:
         head = (checker.head or b"").hex()
-        print(f"the chain is whole: entries {checker.first or 0:,} to {checker.entries:,}, hash {head}")
+        print(f"the hash chain is intact: entries {checker.first or 0:,} to {checker.entries:,}, hash {head}")
     return 0
 
 

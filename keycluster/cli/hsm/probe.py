@@ -106,7 +106,7 @@ def _summary(cluster: Outcome, applications: Outcome) -> str:
     if cluster is Outcome.MISSING:
         return "lacks features that every cluster needs"
     if cluster is Outcome.UNTESTED:
-        return "not fully tested: name an initialised token with --label, and give both its PINs"
+        return "not fully tested: name an initialised PKCS #11 token with --label, and give both its PINs"
     if applications is Outcome.MISSING:
         return "can hold a custom key store, but lacks features that application keys need"
     return "has all required features"

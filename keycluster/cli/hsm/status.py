@@ -120,6 +120,7 @@ def _print_details(health: _Health, value: Mapping[str, Any], output: Output) ->
         print(f"warning: {warning}")
     if health.partitions:
         print("\nthe cluster is partitioned: a member that is cut off may serve users and keys that were revoked")
+        print("repair the network between the members, or stop the member that is cut off")
     _print_unconfirmed(health.removed)
     if health.rotation:
         print(f"\n{health.rotation}")

@@ -30,7 +30,7 @@ CAUSES: Final = {
     "Unlock it with keycluster hsm service-user set kmsuser.",
     "USER_LOGGED_IN": "Another client is logged in as kmsuser.",
     "CLUSTER_NOT_FOUND": "The HSM cluster isn't registered. See keycluster hsm register.",
-    "INSUFFICIENT_CLOUDHSM_HSMS": "The HSM cluster has too few members.",
+    "INSUFFICIENT_CLOUDHSM_HSMS": "The HSM cluster's members respond, but none serves. See keycluster hsm status.",
     "NETWORK_ERRORS": "The region's nodes can't reach a member of the HSM cluster.",
 }
 

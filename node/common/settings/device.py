@@ -1,4 +1,4 @@
-"""The `[device]` table in the configuration of an HSM node (docs/hsm/device.md)."""
+"""The `[device]` table in the configuration of an HSM node (docs/hsm/hardware.md)."""
 
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -33,21 +33,23 @@ class DeviceConfig:
 
 
 class DeviceTable(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The PKCS #11 device that holds the cluster's device keys ([hsm/device.md](../hsm/device.md)). Omit this table if
-    the cluster has none."""
+    """The PKCS #11 device that holds the cluster's device keys ([hsm/hardware.md](../hsm/hardware.md)). Omit this
+    table if the cluster has none."""
 
     module: str
     """Path of the PKCS #11 module's library."""
     token: str
-    """The label of the device's token, at most 32 bytes."""
+    """The label of the device's PKCS #11 token, at most 32 bytes."""
     pin_file: str
-    """A file with the token's user PIN, outside the data directory."""
+    """A file with the device's user PIN, outside the data directory."""
     variables: dict[str, str] = msgspec.field(default_factory=dict)
     """Environment variables for the module. Not for secrets."""
     timeout_seconds: int = TIMEOUT_SECONDS_DEFAULT
-    """The time that a request waits for the device, and after which a silent module is restarted: 1 to 60."""
+    """The time that a request waits for the device, and after which a silent module is restarted: 1 to 60. If
+    one encryption takes over a second, set it to four times that."""
     allow_extractable: bool = False
-    """Whether to accept a key with `CKA_EXTRACTABLE`. Set it only if the device doesn't let this PIN wrap keys."""
+    """Whether to accept a key with `CKA_EXTRACTABLE`. Set it only if the vendor's backups need that, and the device
+    doesn't let this PIN wrap keys. Otherwise anybody with the PIN could export the key."""
     part_bytes: int = PART_BYTES_DEFAULT
     """The most bytes in one call to the module: a multiple of 16, up to 16384. More is faster, but small devices refuse
     it."""

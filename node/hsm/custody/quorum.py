@@ -129,7 +129,7 @@ class QuorumGate:
         if pending is None or pending.client_key != client.public_key:
             node = self._state.me.node
             text = f"{node} doesn't know this approval: it was used, is for another member, or predates a restart"
-            raise HsmRefusal(HsmCode.NOT_ALLOWED, text)
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, f"{text}. Run the command again, and collect new approvals")
         _check_deadline(pending)
         request = submitted.request
         if request.cluster_id != self._state.me.cluster_id or pending.challenge not in request.challenges:

@@ -181,5 +181,5 @@ def _translated(failure: HsmRefusal) -> KmipRefusal:
         return KmipRefusal(ResultReason.PERMISSION_DENIED, failure.message)
     if failure.code is HsmCode.BACKUPS_FAILING:
         return KmipRefusal(ResultReason.GENERAL_FAILURE, failure.message, outcome=failure.code)
-    text = f"the HSM node is temporarily unavailable ({failure.code})"
+    text = f"the HSM node is temporarily unavailable ({failure.code}): try another member"
     return KmipRefusal(ResultReason.GENERAL_FAILURE, text, outcome=failure.code)

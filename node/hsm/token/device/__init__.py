@@ -1,4 +1,4 @@
-"""A member's *device*: a tenant's PKCS #11 token, which needs to support only AES-CBC (docs/hsm/device.md).
+"""A member's *device*: a tenant's PKCS #11 token, which needs to support only AES-CBC (docs/hsm/hardware.md).
 
 A *device key* is an AES key that the tenant created there. CBC never reports a wrong key, so a device key is identified
 by its label and its *check value*, a hash of its ciphertext for a fixed input.

@@ -117,7 +117,10 @@ class DeviceWorker:
     def _labelled(self, label: str) -> Sequence[int]:
         if handles := self._session.find_keys(label):
             return handles
-        raise SessionError(f"token {self._session.token!r} has no AES key labelled {label!r}")
+        raise SessionError(
+            f"token {self._session.token!r} has no AES key labelled {label!r}: check the label, or restore the key "
+            "from the vendor's backup"
+        )
 
     def _find(self, key: DeviceKey) -> tuple[int, list[_Encryption]]:
         cached = self._handles.pop(key, None)
@@ -128,11 +131,17 @@ class DeviceWorker:
                     self._require_secret(handle, key.label)
                 self._handles[key] = handle
                 return handle, [_Encryption(CHECK_IV, CHECK_PLAINTEXT, ciphertext)]
-        raise SessionError(f"token {self._session.token!r} has another key under this label")
+        raise SessionError(
+            f"token {self._session.token!r} has another key under this label: restore the original from the vendor's "
+            "backup"
+        )
 
     def _require_secret(self, handle: int, label: str) -> None:
         if self._session.reveals(handle):
-            raise SessionError(f"key {label!r} can be read from the device: create a sensitive key")
+            raise SessionError(
+                f"key {label!r} can be read from the device, so it isn't used: create or import it as a sensitive key. "
+                "If somebody may have read it, replace the device key"
+            )
         if self._session.has_flag(handle, CKA.EXTRACTABLE) and not self._allow_extractable:
             raise SessionError(
                 f"key {label!r} is extractable: create one that isn't, or set device.allow_extractable if the device "
