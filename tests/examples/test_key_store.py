@@ -1,4 +1,4 @@
-"""docs/hsm/key-store.md and device.md, with real members and a real region.
+"""docs/hsm/key-store.md and hardware.md, with real members and a real region.
 
 Each machine is a directory and a loopback port. The test starts the members in systemd's place, and changes no owners.
 A key file stands in for Tang, which `runbook/test_hsm_cluster_lost.py` uses.
@@ -89,7 +89,7 @@ def test_a_tenant_gets_from_nothing_to_a_backed_up_key(tmp_path):
         variables = {"PATH": path, "HOME": str(tmp_path), "KEYCLUSTER_ENDPOINTS": str(region.endpoints_file)}
         reader = Reader(tmp_path, variables, stack)
         count = follow_guide(PAGE, reader.run)
-        assert f"these {count} commands" in (ROOT / "docs" / PAGE).read_text()
+        assert f"The {count} commands" in (ROOT / "docs" / PAGE).read_text()
         round_trip = "echo hello | keycluster data encrypt --key alias/payments | keycluster data decrypt"
         assert reader.run(round_trip, "workstation") == "hello\n"
         status = reader.run("keycluster hsm status --tenant tenant/", "workstation")
@@ -99,7 +99,7 @@ def test_a_tenant_gets_from_nothing_to_a_backed_up_key(tmp_path):
 @pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_a_tenant_gets_from_a_device_to_a_protected_key(tmp_path):
-    page = (ROOT / "docs/hsm/device.md").read_text()
+    page = (ROOT / "docs/hsm/hardware.md").read_text()
     create_key, create_token, table = re.findall(r"```(?:sh|toml)\n(.*?)```", page, re.DOTALL)
     with dev_region(tmp_path / "region", "--nodes", "1") as region, warm_shell() as path, ExitStack() as stack:
         variables = {"HOME": str(tmp_path), "KEYCLUSTER_ENDPOINTS": str(region.endpoints_file)}
@@ -114,5 +114,5 @@ def test_a_tenant_gets_from_a_device_to_a_protected_key(tmp_path):
         reader.run(f"echo '{table}' >> /etc/keycluster-hsm/hsm.toml", "each member")
         [error] = reader.run(test, "a").splitlines()
         assert "has no AES key labelled 'typo'" in error
-        follow_guide("hsm/device.md", reader.run)
+        follow_guide("hsm/hardware.md", reader.run)
         wait_for(lambda: "still encrypt" not in reader.run("keycluster hsm status --tenant tenant/", "workstation"))

@@ -1,4 +1,4 @@
-"""The modules that docs/hsm/device.md lists as run, besides SoftHSM2."""
+"""The modules that docs/hsm/hardware.md lists as run, besides SoftHSM2."""
 
 import pytest
 

@@ -30,7 +30,11 @@ DIFFERENCES = {
     "CKA_ALWAYS_AUTHENTICATE": r"_with_reauthentication$",
     "C_SeedRandom": r"\.test_seed_random$",
 }
-"""The reasons why a test may pass with SoftHSM2 behind p11-kit and not here, with patterns for the tests' names."""
+"""The reasons why a test may pass with SoftHSM2 behind p11-kit and not here, with patterns for the tests' names.
+
+More tests pass with SoftHSM2 loaded directly. They need a mechanism that p11-kit removes (derivation by encryption,
+EdDSA or AES key wrap), read an empty attribute, or run only if the library's file is named like SoftHSM2's.
+"""
 
 
 def unpack_suite(directory):

@@ -44,7 +44,10 @@ async def test_the_guides_show_real_output(tmp_path, capsys, monkeypatch):
 
     async with kmip_cluster(tmp_path, azs="abc") as cluster:
         Desk(cluster, tmp_path, capsys)  # Writes the tenant directory.
-        for page in ("cluster", "applications", "kmip", "members"):
+        follow_cluster_guide = partial(follow_guide, "hsm/cluster.md", run)
+        await in_thread(partial(follow_cluster_guide, steps=1))
+        for page in ("applications", "kmip"):
             await in_thread(follow_guide, f"hsm/{page}.md", run)
+        await in_thread(partial(follow_cluster_guide, steps=2, skip=1))
         await require_two_of_three(cluster.hsm)
-        await in_thread(partial(follow_guide, "hsm/quorum.md", run, steps=1))  # The next one waits for approvals.
+        await in_thread(partial(follow_cluster_guide, steps=3, skip=2))  # The next one waits for approvals.

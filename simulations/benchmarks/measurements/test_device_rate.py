@@ -19,7 +19,7 @@ IN_FLIGHT, SECONDS, ROUNDS = 16, 1, 15
 PLAINTEXT = bytes(1_024)
 RATIO_MIN = 0.5
 GUIDE = {"part_bytes": 16_384}
-"""The settings that docs/hsm/device.md gives SoftHSM2."""
+"""The settings that docs/hsm/hardware.md gives SoftHSM2."""
 
 
 async def encrypt_rate(endpoints, key):

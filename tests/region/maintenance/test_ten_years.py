@@ -144,7 +144,7 @@ class Company:
         process.wait_for_line("is up")
 
     def renew_hsm_certificates(self):
-        """Follows docs/hsm/members.md."""
+        """Follows docs/hsm/cluster.md."""
         for name in HSMS:
             assert self.hsms[name].stop() == 0
             self.east.local(f"hsm renew --config {name}.toml {TENANT}")
