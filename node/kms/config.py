@@ -219,7 +219,7 @@ class _AwsListener(ListenerTable, forbid_unknown_fields=True, kw_only=True):
     protocol header, whose client address the node trusts. Other connections must not have one."""
     drain_seconds: int = 0
     """Time for which a stopping node keeps serving while `/ready` reports 503, up to 60. Set it above the time that
-    your load balancer takes to notice."""
+    your load balancer takes to notice. A node that can't serve, or is being removed, doesn't wait."""
 
 
 class _Timing(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -265,18 +265,40 @@ class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class _Archive(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The region's [continuous archive](../operate/archive.md). Give all nodes the same settings."""
+    """The region's [continuous archive](../operate/backups.md#the-archive). Give all nodes the same settings.
+
+    A bucket uses the audit trail's variables, and needs `s3:PutObject`, `s3:GetObject` and `s3:ListBucket`. Without
+    `s3:DeleteObject` the archive only grows. The evidence of an account's erasure needs `s3:ListBucketVersions`.
+
+    A directory belongs on a network file system, and the node's user needs the same uid on all machines. Mount it, and
+    run `keycluster setup`, which lets the service write there, and records the mount point in `node.mounts`. Delete
+    that file if the directory moves to another file system. While the directory isn't mounted, the archive counts as
+    unreachable. The archive leaves 1 GiB of its file system free, or a tenth if that is less.
+    """
 
     objects: str
     """`s3://BUCKET[/PREFIX]`, or a directory that all nodes share and that outlives their disks."""
     strict: bool = False
     """Ignored: new key material always waits for the archive."""
     keep_days: int = ARCHIVE_DAYS_DEFAULT
-    """Number of days for which every point in time stays restorable, up to 36500."""
+    """Number of days for which every point in time stays restorable, up to 36500. A lower value takes effect a day
+    later. Downtime and clock jumps count only after `region confirm-time`. The newest snapshot is never deleted."""
 
 
 class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The port for monitoring systems ([operate/monitoring.md](../operate/monitoring.md)). It has no authentication."""
+    """The port for monitoring systems ([operate/monitoring.md](../operate/monitoring.md)). It has no authentication.
+    It reveals the volume of requests by operation, but no account, key, user or custom key store.
+
+    | path | response |
+    | --- | --- |
+    | `/health` | 200 while the process is responsive, whatever the region's state. Otherwise restart the node |
+    | `/ready` | 200 if the node serves, reaches the leader and can store audit records, or else 503 with the reason |
+    | `/metrics` | all [metrics](metrics.md), at most a second old, in Prometheus' text format or in OpenMetrics |
+
+    `/ready` also gives 503 while the node is sealed, is stopping, or lacks its certificate. If all voters' spools are
+    full, they stay ready for revocations. With `tls`, the port stays closed while the node is sealed. An HSM node is
+    ready if it has caught up with its cluster, its token and its log work, and its certificate is valid.
+    """
 
     listen: str = METRICS_LISTEN_DEFAULT
     """`HOST:PORT` to listen on, or `""` to disable the port. If this section is absent and the default port is in use,
@@ -296,7 +318,8 @@ class _Serve(Struct, forbid_unknown_fields=True, kw_only=True):
     least 40 MiB and at most 1 GiB per process."""
     processes: int | UnsetType = UNSET
     """Number of processes that serve requests, 1 to 16. Defaults to one per core, but at most one per 512 MiB of the
-    machine's or container's memory, and at most 4."""
+    machine's or container's memory, and at most 4. The node budgets 192 MiB for each, besides `cache_bytes`, and the
+    rest for its helper processes."""
 
 
 class _File(Struct, forbid_unknown_fields=True, kw_only=True):

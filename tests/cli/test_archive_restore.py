@@ -260,7 +260,7 @@ def test_the_operator_chooses_among_timelines(operator, foreign):
     said = operator.restore(status=1)
     assert "2 timelines" in said
     assert f"timeline: {own} " in said
-    assert operator.verify().count("is whole") == 2
+    assert operator.verify().count("is intact") == 2
     operator.restore(source=own)
     assert operator.restored_states()[0] is DISABLED
 

@@ -98,7 +98,7 @@ def write_backup(folder: Path) -> None:
 @pytest.mark.slow
 def test_verify_says_what_a_backup_is(operator: Operator) -> None:
     """Given the shares, it also checks that the backup opens."""
-    assert "is whole: a backup of region us-east-1\nas of 2027-01-15" in operator.run("backup", "verify", "backup")
+    assert "is intact: a backup of region us-east-1\nas of 2027-01-15" in operator.run("backup", "verify", "backup")
     assert "authentic" in operator.run("backup", "verify", "backup", "--decrypt", shares=(4, 1, 5))
     content = (operator.folder / "backup").read_bytes()
     (operator.folder / "damaged").write_bytes(content[:3000] + bytes(8) + content[3008:])

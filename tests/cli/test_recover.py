@@ -96,7 +96,7 @@ async def test_a_node_that_left_before_the_quorum_is_not_trusted_even_after_a_st
             await region.kill(name)
         await region.start("n1")
         await region.stop("n1")
-        with pytest.raises(CommandFailed, match="wasn't serving when the quorum was lost"):
+        with pytest.raises(CommandFailed, match="wasn't serving when the majority was lost"):
             await recover(region, accepts_loss=False)
         await recover(region, accepts_loss=True)
         assert await keeps_applications_out(region)

@@ -171,7 +171,7 @@ async def test_pruning_deletes_old_objects_and_leaves_a_whole_archive(minio: Min
         removed = await prune_all_but_the_newest_snapshot(BUCKET)
         assert old <= before - minio.names(BUCKET)
         assert removed == len(before - minio.names(BUCKET)) >= 2
-        assert "is whole" in region.run("backup", "verify", PLACE)
+        assert "is intact" in region.run("backup", "verify", PLACE)
         await region.restore(PLACE)
         assert await decrypted(region, ciphertext) == b"secret"
 

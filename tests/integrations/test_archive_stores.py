@@ -88,7 +88,7 @@ async def test_damage_and_a_wipe_and_then_a_restore(s3, bucket, tmp_path, monkey
                     await old.region.node("n0").archiver._segments.flush()
                     blobs.append((await client.encrypt(key_id=key, plaintext=b"kept")).ciphertext_blob)
             await old.region.kill("n0")
-            assert "is whole" in new.run("backup", "verify", place)
+            assert "is intact" in new.run("backup", "verify", place)
 
             *_, damaged, _, last = (name for name in names(s3, bucket) if name.endswith(".kcchanges"))
             if bucket == "locked":

@@ -17,7 +17,7 @@ async def test_quorum(tmp_path):
     async with patient_region(tmp_path, azs="abc") as patient:
         for name in ("n1", "n2"):
             await patient.region.kill(name)
-        assert (await patient.finds("quorum", "no quorum: 1 of 3"))["severity"] == "critical"
+        assert (await patient.finds("quorum", "no majority: 1 of 3"))["severity"] == "critical"
         await patient.region.start("n1")
         await patient.finds("quorum", "one more failure")
         await patient.region.start("n2")

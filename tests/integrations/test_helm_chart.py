@@ -275,7 +275,7 @@ def test_template_fails_for_a_version_without_the_quorum_policy():
 
 def test_template_warns_if_the_clusters_kinds_lack_the_quorum_policy():
     done = template_without_a_cluster("--kube-version 1.29.0 --api-versions apps/v1/StatefulSet")
-    assert "# WARNING: the quorum policy is omitted" in done.stdout
+    assert "# WARNING: the admission policy is omitted" in done.stdout
     assert "kind: ValidatingAdmissionPolicy" not in done.stdout
 
 

@@ -105,7 +105,7 @@ def test_the_standby_replaces_a_lost_main_site_and_hands_back(tmp_path):
             follow(sites, "Fence the main site", on="a1")
             for name in standby:
                 follow(sites, "Promote the standby", on=name)
-            assert "the archive    is " in follow(sites, "Promote the standby", 1, on="b1")
+            assert "the archive    has " in follow(sites, "Promote the standby", 1, on="b1")
             running.all_work()
             in_outage = running.failures.copy()
             sites.start("a2")  # It wasn't fenced.
@@ -140,7 +140,7 @@ def test_a_revocation_that_the_standby_missed_is_not_undone(tmp_path):
         recover = ("region", "recover", *sites.config("b1"), "--yes")
         assert "the archive has later writes" in sites.run(*recover, status=1)
         shown = sites.run(*recover, "--lose-later-writes")
-        assert all(text in shown for text in ("entries further", "applications are kept out"))
+        assert all(text in shown for text in ("newer entries", "applications are kept out"))
         assert "known missing  nothing" not in shown
         sites.run("access-key", "recover", *sites.config("b1"), "--save", "new.json")
         sites.start("b1")

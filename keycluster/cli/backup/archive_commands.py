@@ -28,7 +28,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         custody=True,
     )
     region_command(verbs, "stop", "end the archive", _stop, description=STOP_DESCRIPTION, custody=True)
-    region_command(verbs, "acknowledge", "end the warnings about lost writes, a copy or a repair", _acknowledge)
+    region_command(verbs, "acknowledge", "dismiss the archive's warnings", _acknowledge)
 
 
 def _release(options: argparse.Namespace, output: Output) -> None:

@@ -122,5 +122,5 @@ def _lines(timeline: Timeline, report: TimelineReport) -> list[str]:
     ]
     if report.newest is not None and (fork := report.newest.fork) is not None:
         ranges.insert(0, f"  forked from timeline {fork.parent} after index {fork.index}")
-    state = "has problems" if report.problems else "is whole"
+    state = "has problems" if report.problems else "is intact"
     return [f"timeline {timeline} {state}", *ranges, *(f"  problem: {problem}" for problem in report.problems)]

@@ -15,7 +15,7 @@ DESCRIPTION: Final = (
     "Compares this region's multi-Region keys with a linked region's: replicas, materials, states, aliases and "
     "policies. With --trail it also lists the revocations that the other region has made, which this one doesn't get "
     "by itself. It changes nothing. The exit status is 1 if anything differs, was revoked or wasn't checked. See "
-    "docs/operate/failback.md."
+    "docs/incidents/failback.md."
 )
 
 

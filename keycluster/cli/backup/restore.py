@@ -50,7 +50,7 @@ def restore(options: argparse.Namespace, output: Output) -> None:
         f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
         f"start the node: {start_command(options.config)}",
         "all other access keys are rejected until you run `keycluster region confirm-restore --trail PLACE --replay`: "
-        "see docs/operate/restore.md",
+        "see docs/incidents/restore.md",
     ]
     output.result(result | {"Warnings": warnings}, lines=lines)
     for warning in () if output.json else warnings:

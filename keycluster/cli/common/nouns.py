@@ -28,7 +28,7 @@ SUMMARIES: Final = {
     "audit": "search and verify the audit trail, and report usage",
     "region": "create, restore, link and administer regions",
     "node": "run, add and remove nodes",
-    "config": "check a node's configuration, or print other programs'",
+    "config": "check a node's configuration, or generate one for HAProxy, Prometheus or systemd",
     "seal": "manage the seals that protect a node's secrets",
     "endpoints": "manage the endpoints file that clients use to find a region",
     "backup": "back up a region, or verify a backup",

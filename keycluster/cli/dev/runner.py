@@ -1,6 +1,6 @@
 """`keycluster dev`: runs one or more regions of real node processes on one machine.
 
-It automates an operator's steps (operate/runbook.md): it creates the region on the first node, and joins each further
+It automates an operator's steps (operate/install.md): it creates the region on the first node, and joins each further
 node with a token. It saves its settings in the directory (settings.py), so a restart finds the same keys, even if the
 previous run was interrupted during setup.
 

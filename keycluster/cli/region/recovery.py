@@ -1,6 +1,6 @@
 """`keycluster region recover`: makes one stopped node the only voter after a majority of voters is permanently lost.
 
-Nothing is changed until the operator has seen the possible data loss and confirmed. Unless the node saw the quorum
+Nothing is changed until the operator has seen the possible data loss and confirmed. Unless the node saw the majority
 go, and the archive shows that it lacks no write, the operator must accept a loss by name (safety rule 6).
 """
 
@@ -43,12 +43,12 @@ from keycluster.node.kms.upkeep.membership.recovery import (
 )
 
 KEPT_OUT: Final = (
-    "applications are kept out until you have repeated the lost revocations (docs/operate/runbook.md):",
+    "applications are kept out until you have repeated the lost revocations (docs/incidents/outages.md):",
     "  1. before you start the node, get an access key that works: keycluster access-key recover",
     "  2. once it serves: keycluster region confirm-restore --trail PLACE --replay",
 )
 WAS_AWAY: Final = (
-    "the others may have accepted writes without this node: it wasn't serving when the quorum was lost, or has been "
+    "the others may have accepted writes without this node: it wasn't serving when the majority was lost, or has been "
     "stopped for over an hour, or they were shut down cleanly"
 )
 
@@ -145,7 +145,7 @@ def _possible_loss(survivor: Survivor, archive: ArchiveEnd | str, *, has_archive
     if survivor.ahead:
         return f"{', '.join(survivor.ahead)} had writes that this node lacks"
     if survivor.acknowledged > survivor.last_index:
-        return "another member had later writes than this node"
+        return "another node had later writes than this node"
     if has_archive and isinstance(archive, str):
         return f"the archive may have later writes than this node: {archive}"
     return WAS_AWAY if survivor.was_away else None
@@ -153,11 +153,11 @@ def _possible_loss(survivor: Survivor, archive: ArchiveEnd | str, *, has_archive
 
 def _ways_out(survivor: Survivor, archive: ArchiveEnd | str, has_archive: bool) -> str:
     if _further(survivor, archive):
-        keep = "restore the archive, which keeps them: docs/operate/restore.md"
+        keep = "restore the archive, which keeps them: docs/incidents/restore.md"
     elif has_archive and isinstance(archive, str):
         keep = "if the archive can't be read, correct that. If it has later writes, restore it"
     else:
-        keep = "recover a more recent member, if one is left"
+        keep = "recover a more recent node, if one is left"
     return f"{keep}. Or add --lose-later-writes, which keeps applications out until you have repeated lost revocations"
 
 
@@ -196,8 +196,8 @@ def _archive_line(survivor: Survivor, archive: ArchiveEnd | str) -> str:
     if isinstance(archive, str):
         return f"not checked: {archive}"
     if further := _further(survivor, archive):
-        return f"is {further} entries further: it ends at entry {archive.index}, in {archive.timeline}"
-    return f"is no further: it ends at entry {archive.index}"
+        return f"has {further} newer entries: it ends at entry {archive.index}, in {archive.timeline}"
+    return f"has no newer writes: it ends at entry {archive.index}"
 
 
 def _facts(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -> dict[str, Any]:
@@ -233,7 +233,7 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
         since = when(survivor.complete_until / SECOND)
         yield f"known missing  writes after {since}, which {', '.join(survivor.ahead)} had"
     elif missing:
-        yield f"known missing  {missing} entries, which another member had"
+        yield f"known missing  {missing} entries, which another node had"
     elif survivor.was_away:
         yield f"may be missing any write after {when(survivor.changed / SECOND)}, because this node was away"
     else:
@@ -246,8 +246,8 @@ def _report(config: NodeConfig, survivor: Survivor, archive: ArchiveEnd | str) -
     yield ""
     yield "Later writes are lost: keys created since then are gone, with all data encrypted under them, and"
     if survivor.is_rolled_back:
-        yield "so are revocations. The member that noticed the rollback has later writes:"
-        yield "recover on a member that wasn't rolled back, such as a standby. Continue here only if none is left."
+        yield "so are revocations. The node that noticed the rollback has later writes:"
+        yield "recover on a node that wasn't rolled back, such as a standby. Continue here only if none is left."
         yield "If all were rolled back, choose the one whose disk is the most recent."
     else:
         yield "so are revocations. A node can't tell the others' loss from its own partition."

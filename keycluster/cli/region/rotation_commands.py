@@ -22,7 +22,8 @@ ROTATE: Final = (
 )
 RENEW: Final = (
     "Renews both CAs for twenty years. The region does this automatically when ten years are left. Clients keep "
-    "working with their current CA certificate; `keycluster endpoints update` fetches the new one."
+    "working with their current CA certificate; `keycluster endpoints update` fetches the new one. Unused join "
+    "tokens become invalid."
 )
 
 
@@ -36,7 +37,12 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         noun(commands, "region"), "authority", "manage the region's two certificate authorities (CAs)"
     )
     renew = region_command(authority, "renew", "renew both CAs now", _renew, description=RENEW)
-    renew.add_argument("--new-keys", action="store_true", help="also replace the CAs' keys and all node certificates")
+    renew.add_argument(
+        "--new-keys",
+        action="store_true",
+        help="also replace the CAs' keys and all node certificates. Old CA files keep working through eight "
+        "replacements, if the client accepts cross-certificates. The scope daily can't make a ninth",
+    )
     region_command(authority, "status", "show the CAs' fingerprints and expiry dates", _authorities)
 
 

@@ -41,11 +41,14 @@ CHANGE_DESCRIPTION: Final = (
     "Re-encrypts a node's secrets under other seals, and updates its configuration. All seals that it keeps or gets "
     "must be available. A stopped node also needs one current seal; a running node needs none, and audits the change. "
     "In both cases passphrases are read from the terminal, or as lines of standard input: first the old one, if it is "
-    "kept or no other seal works, then the new one. If it is interrupted, the node still starts, and running it again "
-    "resumes. Earlier copies of the disk still open with the old seals. Run it as root or the node's user."
+    "kept or no other seal works, then the new one. If it is interrupted, the node still starts, with the new "
+    "passphrase or else the old one, and running it again resumes. Earlier copies of the disk still open with the "
+    "old seals. Run it as root or the node's user."
 )
 LIST_DESCRIPTION: Final = (
-    "Lists the seals in a node's configuration and in its data directory, without using them. The node may be running."
+    "Lists the seals in a node's configuration and in its data directory, without using them. The node may be "
+    "running. A seal that is `not enrolled`, `edited` or `not configured` was added, changed or deleted in the "
+    "file, which has no effect until `seal change --sync`."
 )
 TEST_DESCRIPTION: Final = (
     "Opens the node's secrets with each seal, as a start would, and exits with status 1 if any fails. Without names, a "
@@ -90,7 +93,10 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         help="add the seals in this file's [seal] or [[seal]] tables, as if they were in the node's configuration",
     )
     kind.add_argument(
-        "--sync", action="store_true", help="apply an edited configuration: enrol its new seals and remove the others"
+        "--sync",
+        action="store_true",
+        help="apply an edited configuration: add its new seals and remove the others. It must keep one seal "
+        "unchanged. Without an edit, this does nothing",
     )
     change.add_argument(
         "--remove", action="append", default=[], metavar="NAME", help="remove this seal; repeatable, also with --add"

@@ -41,7 +41,7 @@ class RegionView(RegionReports):
 
     @property
     def writes(self) -> bool:
-        """Whether the region accepts writes. A serving node holds a lease from a leader that has a quorum."""
+        """Whether the region accepts writes. A serving node holds a lease from a leader that has a majority."""
         return self.serves and self.newest is not None and self.newest.leader is not None
 
     @property
@@ -71,7 +71,7 @@ class RegionView(RegionReports):
         voters = [node for node, member in self.members.items() if member.role == "voter"]
         there = sum(self.answers[node].status is not None for node in voters if node in self.answers)
         majority = (
-            f"{there} of {len(voters)} voters respond, and a quorum needs {len(voters) // 2 + 1} that reach each other"
+            f"{there} of {len(voters)} voters respond, and a majority of {len(voters) // 2 + 1} must reach each other"
         )
         if not self.serves:
             causes = self._warnings_about("spool", "clock", "disk") if 2 * there > len(voters) else {}
@@ -227,7 +227,7 @@ def _detail_lines(view: RegionView, nodes: Sequence[Mapping[str, Any]]) -> Itera
 
 def _row(name: str, region: Mapping[str, Any], node: Mapping[str, Any]) -> list[str]:
     if node["member"] is False:
-        condition = "is no member"
+        condition = "is not in the region"
     elif node["reachable"]:
         condition = "serves" if node["lease"] else "does not serve"
     elif NodeHealth(node["id"], node["az"], trouble=node["trouble"] or "").awaits_confirmation:

@@ -1,6 +1,10 @@
 """Unseals a starting KMS or HSM node, and retries while its seals are unavailable.
 
 This runs before the node's event loop, in the main thread, so that a signal interrupts it anywhere.
+
+A seal is retried only if its fault may be temporary: a program that fails, hangs or prints nothing; a PKCS #11 token
+that is missing, locked or lacks its key; a KMS that is unreachable, denies access, or has disabled or deleted the key.
+A missing program, module or file is final, and so is a wrong secret. Commands other than a node's start never retry.
 """
 
 import os

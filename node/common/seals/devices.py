@@ -68,6 +68,9 @@ def refuse_cycle(seals: SealConfig, region: str, responses: Sequence[HelperRespo
     """Raises `SealError` if every seal is a key in a region with a node that needs `region` to start.
 
     `responses` has an entry for each seal: its helper's response, or None if it has no helper.
+
+    The helper asks the running nodes in the seal's endpoints file. So this misses stopped nodes, seals with a `url`,
+    and cycles of three or more regions.
     """
     if all(response is not None and (region,) in response.sealed_by for response in responses):
         raise SealError(

@@ -98,7 +98,8 @@ class SealConfig:
 
 class SealTable(Struct, forbid_unknown_fields=True, kw_only=True):
     """The seal, which unlocks the node's secrets at each start ([operate/seals.md](../operate/seals.md)). For up to 8
-    seals, of which any one opens the node, write a `[[seal]]` table for each."""
+    seals, of which any one opens the node, write a `[[seal]]` table for each. A starting node tries them in order.
+    Every seal must work when it is first used, as by `region init`, `node join` or `seal change`."""
 
     kind: str
     """`"key-file"`, `"passphrase"`, `"command"`, `"pkcs11"` or `"kms"`. A passphrase has at least 12 bytes and is read
@@ -111,23 +112,27 @@ class SealTable(Struct, forbid_unknown_fields=True, kw_only=True):
     name: str | UnsetType = UNSET
     """The seal's name, unique on this node: at most 32 of a-z, 0-9 and `-`. Defaults to the kind."""
     command: tuple[str, ...] | UnsetType = UNSET
-    """`command`: the program that prints the secret, and its arguments. It runs without a shell."""
+    """`command`: the program that prints the secret, and its arguments. It must print the same 32 to 4,096 random
+    bytes every time, apart from trailing line breaks, and exit with status 0. It runs without a shell or a terminal, in
+    this file's directory, and inherits only `PATH` and `CREDENTIALS_DIRECTORY`."""
     module: str | UnsetType = UNSET
     """`pkcs11`: the path of the PKCS #11 module's library."""
     token: str | UnsetType = UNSET
     """`pkcs11`: the token's label."""
     key: str | UnsetType = UNSET
-    """`pkcs11`: the label of an AES key, which is generated if the token has none. `kms`: the ARN, id or alias of a
-    symmetric encryption key."""
+    """`pkcs11`: the label of an AES key, which is generated if the token has none. Nodes can share it. `kms`: the ARN,
+    id or alias of a symmetric encryption key. Each start and test is a Decrypt with the encryption context
+    `keycluster:seal:node` and, except on an HSM node, `keycluster:seal:region`."""
     pin_file: str | UnsetType = UNSET
-    """`pkcs11`: a file with the token's user PIN, outside the data directory."""
+    """`pkcs11`: a file outside the data directory, whose whole first line is the token's user PIN."""
     endpoints: str | UnsetType = UNSET
-    """`kms`: the endpoints file of another Keycluster region, outside the data directory. Without it, the key is in AWS
-    KMS."""
+    """`kms`: the endpoints file of another Keycluster region, outside the data directory. Only the nodes that it lists
+    are tried. Without it, the key is in AWS KMS."""
     region: str | UnsetType = UNSET
-    """`kms`: the key's region. Required unless `key` is an ARN."""
+    """`kms`: the key's region. Required unless `key` is an ARN. For a multi-Region key, you can change this and
+    `endpoints` to those of a replica."""
     url: str | UnsetType = UNSET
-    """`kms` in AWS: the service's URL, for a VPC or FIPS endpoint."""
+    """`kms` in AWS: the service's URL, for a VPC or FIPS endpoint. `AWS_ENDPOINT_URL` is ignored."""
     variables: dict[str, str] | UnsetType = UNSET
     """`command`, `pkcs11`, `kms`: environment variables for the program, the module or boto3. Not for secrets."""
     timeout_seconds: int | UnsetType = UNSET

@@ -90,9 +90,9 @@ def test_the_diagram_follows_a_failover_without_a_reload(site, tab):
     tab.check("overview-failover")
 
     site.region.kill_node(page.locator(".node.leader").get_attribute("data-node"))
-    expect(page.get_by_text("The region has no quorum")).to_be_visible()
+    expect(page.get_by_text("The region has no majority")).to_be_visible()
     expect(page.get_by_text("Not serving")).to_be_visible()
     page.get_by_role("button", name="Log out").click()
     tab.log_in(site.operator.root)
-    expect(page.get_by_text("The region has no quorum")).to_be_visible()
+    expect(page.get_by_text("The region has no majority")).to_be_visible()
     tab.check("overview-outage")

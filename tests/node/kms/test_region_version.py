@@ -209,7 +209,9 @@ async def test_older_data_is_served_once_a_majority_has_this_release(tmp_path: P
         region.versions = {}
         await region.start("n2")
         await trio.sleep(10)
-        assert f"until the region has risen from version {SKIPPED.newest} to {OLDEST_SERVED}" in warnings(region, "n2")
+        assert f"until the region is upgraded from version {SKIPPED.newest} to {OLDEST_SERVED}" in warnings(
+            region, "n2"
+        )
         assert "majority" in warnings(region, "n2")
         assert why_not_ready(region, "n2") == OLD_STATE
         await region.start("n1")

@@ -30,7 +30,7 @@ def test_a_region_comes_back_from_its_backup(hosts: Hosts) -> None:
     hosts.run("access-key", "create", "--account", "123456789012", "--save", application)
     made = json.loads(hosts.run("backup", "create", "region.backup", "--json"))
     assert made["Region"] == "on-prem-1"
-    assert "is whole" in hosts.run("backup", "verify", "region.backup")
+    assert "is intact" in hosts.run("backup", "verify", "region.backup")
 
     assert "No space left" in hosts.run("backup", "create", "/dev/full", status=1)
 

@@ -102,7 +102,7 @@ def test_a_region_is_created_on_a_terminal_and_joined_with_only_a_token(host: Se
             answers = ("join token: ", token), ("names are never reused", "")
             status, screen = on_terminal(other, (*other.join, "--node", "n"), *answers)
             assert (status, token.strip() in screen) == (1, False)
-            assert "is the member at" in other.run(*other.join, "--host", host.address, given=token, status=1)
+            assert "is the node at" in other.run(*other.join, "--host", host.address, given=token, status=1)
             assert other.is_killed("/unfinished", *other.join, given=token)
             assert json.loads(other.run(*other.join, "--json", given=token))["IsNew"]
     first, second = load_config(host.config), load_config(other.config)

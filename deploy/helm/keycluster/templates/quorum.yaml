@@ -8,7 +8,7 @@
 {{- $knowsCluster := .Capabilities.APIVersions.Has "apps/v1/StatefulSet" }}
 {{- $hasPolicies := or (semverCompare ">=1.30.0-0" $version) (.Capabilities.APIVersions.Has (printf "%s/ValidatingAdmissionPolicy" $api)) }}
 {{- if not (or $hasPolicies $knowsCluster) }}
-  {{- fail (printf "the quorum policy needs Kubernetes 1.30 or later, but Helm is rendering for %s: give the cluster's version with --kube-version, or set protectQuorum=false" $version) }}
+  {{- fail (printf "the admission policy needs Kubernetes 1.30 or later, but Helm is rendering for %s: give the cluster's version with --kube-version, or set protectQuorum=false" $version) }}
 {{- end }}
 
 {{- /* `lookup` finds nothing without a cluster, as in `helm template`. */}}
@@ -89,6 +89,6 @@ spec:
   validationActions: [Deny]
   paramRef: {name: {{ $name }}, namespace: {{ quote .Release.Namespace }}, parameterNotFoundAction: Allow}
 {{- else }}
-# WARNING: the quorum policy is omitted, because Kubernetes {{ $version }} has no ValidatingAdmissionPolicy.
+# WARNING: the admission policy is omitted, because Kubernetes {{ $version }} has no ValidatingAdmissionPolicy.
 {{- end }}
 {{- end }}

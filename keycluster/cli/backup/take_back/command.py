@@ -14,8 +14,9 @@ lazy from keycluster.cli.backup.take_back.steps import take_back
 
 DESCRIPTION: Final = (
     "Lists the keys and materials that a backup or an archive has and the running region lacks, or brings back the "
-    "named keys. A key returns with its ARN and policy, disabled, and without grants or aliases. Material for a key "
-    "that exists only decrypts. It needs an operator's access key and the recovery key's shares, and can be repeated."
+    "named keys. A key returns with its ARN and policy, disabled, and without grants or aliases. Material restored "
+    "to an existing key can only decrypt. It needs an operator's access key and the recovery key's shares, and can be "
+    "repeated."
 )
 
 

@@ -179,9 +179,9 @@ async def _check_reachability(plan: Plan) -> list[Finding]:
             nursery.start_soon(compare, address)
     # A machine that replaces a dead member may have its address.
     for address in sorted(same - failures.keys() if any(map(_is_local, own)) else same):
-        findings.append(Finding(f"--host {host} is the member at {address}: give this machine's own name or address"))
+        findings.append(Finding(f"--host {host} is the node at {address}: give this machine's own name or address"))
     is_cut_off = len(failures) == len(plan.peer_addresses)
-    texts = (f"the member at {address} is unreachable from here ({why})" for address, why in sorted(failures.items()))
+    texts = (f"the node at {address} is unreachable from here ({why})" for address, why in sorted(failures.items()))
     return findings + [Finding(text, is_error=is_cut_off) for text in texts]
 
 

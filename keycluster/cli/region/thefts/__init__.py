@@ -1,1 +1,1 @@
-"""`keycluster theft`: recovers a whole region from a theft (docs/operate/theft.md)."""
+"""`keycluster theft`: recovers a whole region from a theft (docs/incidents/theft.md)."""

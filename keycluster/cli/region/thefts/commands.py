@@ -17,7 +17,7 @@ lazy from keycluster.cli.region.thefts import acceptance, declaration, lock_out,
 DECLARE: Final = (
     "Records that somebody may have all keys and secrets of the region, as after the theft of an operator's access "
     "key. It replaces the domain key and both CAs, and restarts a recovery that is under way. For a stolen node, run "
-    "`keycluster node remove NODE --stolen` instead. See docs/operate/theft.md."
+    "`keycluster node remove NODE --stolen` instead. See docs/incidents/theft.md."
 )
 STATUS: Final = (
     "Lists the work that the latest theft has left: for an operator in all accounts, and for anybody else in their "

@@ -20,7 +20,7 @@ from keycluster.reports.listings import all_access_keys
 from keycluster.reports.theft_items import latest_theft
 
 NEXT_STEPS: Final = (
-    "the thief may have every key and access key. Go on with these commands (docs/operate/theft.md):",
+    "the thief may have every key and access key. Go on with these commands (docs/incidents/theft.md):",
     "  keycluster endpoints update",
     "  keycluster theft lock-out --dry-run",
     "  keycluster theft status",
@@ -64,5 +64,5 @@ def _steps_before_upgrade(keys: Sequence[AccessKeyEntry]) -> Iterator[str]:
     yield from (f"  {key.access_key_id}  {key.account}  {owner_of(key)}" for key in keys)
     yield (
         "the region can't record the theft before region version 8. Finish its upgrade, and then run "
-        "`keycluster theft declare` (docs/operate/theft.md)"
+        "`keycluster theft declare` (docs/incidents/theft.md)"
     )

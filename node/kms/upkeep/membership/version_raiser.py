@@ -92,7 +92,7 @@ class VersionRaiser:
                 "upgrade, remove that setting and restart one node at a time"
             )
         if present < OLDEST_SERVED:
-            waiting = f"this node doesn't serve until the region has risen from version {present} to {OLDEST_SERVED}"
+            waiting = f"this node doesn't serve until the region is upgraded from version {present} to {OLDEST_SERVED}"
             return f"{waiting}: {reasons[0] if reasons else UPGRADE_STEP}"
         if held_back := self._held_back(newest):
             reasons.append(

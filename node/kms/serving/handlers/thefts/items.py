@@ -88,7 +88,7 @@ class _Search:
             yield self._item(kind, subject, "", advice)
         if not self.theft.contained_index:
             yield self._item(TheftItemKind.CUSTODY_REVIEW, "", "", "`keycluster theft rotate` asks for this review")
-        advice = "search the trail as docs/operate/theft.md says, undo the thief's writes, and accept this item"
+        advice = "search the trail as docs/incidents/theft.md says, undo the thief's writes, and accept this item"
         yield self._item(TheftItemKind.TRAIL_REVIEW, "", "", advice)
 
     def of_account(self, row: bytes, _stored: bytes) -> Iterator[TheftItem]:
