@@ -89,7 +89,7 @@ $(PACKAGER)/.installed: deploy/release.lock
 	@touch $@
 
 # Builds in dist/release/ both architectures' packages, tarballs and SBOMs, the wheel, the source distribution, the chart
-# and their checksums. Needs helm. docs/operate/release.md says how to reproduce and verify them.
+# and their checksums. Needs helm. docs/internals/release.md says how to reproduce and verify them.
 release: ## build a release's files in dist/release/
 	@$(CHECK_PYTHON)
 	@$(PYTHON) -I tools/release.py --revision $(REVISION)

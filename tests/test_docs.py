@@ -120,14 +120,10 @@ def test_commands_in_tables_exist() -> None:
 
 
 def test_commands_of_the_runbook_are_understood() -> None:
-    """Every whole `keycluster …` in it and in the pages beside it parses, with its options."""
-    pages = "\n".join(
-        (ROOT / f"docs/operate/{name}.md").read_text()
-        for name in (
-            *("runbook", "install", "backups", "archive", "recovery-key", "restore", "take-back", "failback"),
-            *("seals", "sites", "theft", "upgrade"),
-        )
-    )
+    """Every whole `keycluster …` in these guides for operators parses, with its options."""
+    names = ("install", "maintenance", "backups", "seals", "sites", "upgrade")
+    names += ("outages", "stolen-credentials", "theft", "restore", "take-back", "failback")
+    pages = "\n".join(PAGES[name] for name in names)
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
     commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#|&\n]+)", scripts, re.MULTILINE)
     commands += re.findall(r"`keycluster ([a-z-]+ [^`…\[]*(?:--|[A-Z])[^`…\[]*)`", pages)
@@ -140,14 +136,14 @@ def test_commands_of_the_runbook_are_understood() -> None:
 
 NOT_ON_THE_SITE = {
     "failback": {"After a restore", "After a power cut"},  # They need two regions: runbook/test_failback.py.
-    "packages": {"Build the package", "Install the tarball", "In a container"},  # cli/test_packaging.py.
+    "install": {"Build the package"},  # cli/test_packaging.py.
     "seals": {"TPM", "systemd-creds", "PKCS #11 token", "Another region"},  # integrations/test_seals.py.
     "sites": {  # runbook/test_standby.py.
         *("Check the standby", "Switch over", "Switch back"),
         *("Fence the main site", "Promote the standby", "Return to the main site"),
     },
 }
-"""The headings in docs/operate/ with blocks that need more than the site of install.md."""
+"""The headings in `PAGES` with blocks that need more than the site of install.md."""
 
 
 def test_no_command_block_for_operators_is_left_out() -> None:
@@ -155,7 +151,7 @@ def test_no_command_block_for_operators_is_left_out() -> None:
     files = [*(ROOT / "tests/runbook").glob("*.py"), ROOT / "tests/support/site/site.py"]
     files.append(ROOT / "tests/integrations/test_installation.py")
     run = set(re.findall(r'section\("([^"]+)", "([^"]+)"', "".join(path.read_text() for path in files)))
-    for name in PAGES.keys() - {"accounts", "kubernetes", "operators", "release"}:  # They have tests elsewhere.
+    for name in PAGES.keys() - {"accounts", "kubernetes", "operators"}:  # They have tests elsewhere.
         for heading, found in blocks("(?:sh|console|bash)", PAGES[name]).items():
             assert any(map(has_place, found)) == ((name, heading) in run), (name, heading)
             assert all(map(has_place, found)) != (heading in NOT_ON_THE_SITE.get(name, ())), (name, heading)
@@ -171,8 +167,10 @@ def test_shown_output_must_be_printed_in_order() -> None:
 
 
 def test_index_lists_every_page() -> None:
+    """The internals are for developers, so it needn't list them."""
     listed = set(re.findall(r"\]\((\w+/[\w-]+\.md)\)", (ROOT / "docs/README.md").read_text()))
-    assert listed == {f"{path.parent.name}/{path.name}" for path in (ROOT / "docs").glob("*/*.md")}
+    pages = {f"{path.parent.name}/{path.name}" for path in (ROOT / "docs").glob("*/*.md")}
+    assert not {page for page in listed ^ pages if not page.startswith("internals/")}
 
 
 @pytest.mark.slow
@@ -180,7 +178,7 @@ def test_troubleshooting_quotes_real_messages() -> None:
     """Each message in a first column is part of a string in the product, with `…` for a value that is filled in."""
     product = [text for path, text in sources() if path.relative_to(ROOT).parts[0] not in ("tests", "simulations")]
     strings = "\n".join(string for text in product for string in strings_in(ast.parse(text)))
-    cells = re.findall(r"^\| (`.*?) \|", (ROOT / "docs/operate/troubleshooting.md").read_text(), re.MULTILINE)
+    cells = re.findall(r"^\| (`.*?) \|", (ROOT / "docs/incidents/troubleshooting.md").read_text(), re.MULTILINE)
     messages = re.findall(r"`(.+?)`", " ".join(cells))
     assert len(messages) > 30
     missing = [message for message in messages if message not in strings]

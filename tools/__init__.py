@@ -10,7 +10,9 @@ sync_methods.py      client/sync_operations.py: the blocking methods
 client_reference.py  docs/reference/client.md
 docs_page.py         docs/reference/api.md
 settings_page.py     docs/reference/configuration.md
-metrics_table.py     the table of metrics in docs/reference/metrics.md
+metrics_table.py     docs/reference/metrics.md
+checks_page.py       docs/reference/checks.md
+cli_reference.py     docs/reference/cli.md
 python_runtime.py    lays out the pinned Python
 tree.py              adds Keycluster and its libraries, which gives the self-contained tree
 package.py           packs the tree as a tarball and as a Debian package

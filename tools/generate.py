@@ -12,6 +12,7 @@ from typing import Final
 from keycluster.cluster.schema.operation import Service
 from keycluster.cluster.schema.operations import OPERATIONS
 from tools.api import TITLES, api_file, read_api
+from tools.checks_page import write_checks_page
 from tools.cli_reference import write_cli_reference
 from tools.client_methods import write_client_methods, write_roles_anywhere_methods, write_service_methods
 from tools.client_reference import HANDWRITTEN, write_client_reference
@@ -54,6 +55,7 @@ def generate(*, only_wire_types: bool = False) -> dict[str, str]:
         "docs/reference/api.md": write_docs_page(kms, list(OPERATIONS.values())),
         "docs/reference/configuration.md": write_settings_page(),
         "docs/reference/metrics.md": write_metrics_page(),
+        "docs/reference/checks.md": write_checks_page(),
     }
 
 

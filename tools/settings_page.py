@@ -88,14 +88,14 @@ _PAGE: Final = """\
 # Configuration
 
 A node reads one TOML file when it starts: `keycluster node run --config FILE`, or `keycluster hsm run --config FILE`
-for an [HSM node](../hsm/README.md). Relative paths are resolved from the file's directory. The file never contains a
+for an [HSM node](../hsm/key-store.md). Relative paths are resolved from the file's directory. The file never contains a
 secret.
 
 `keycluster config check FILE` validates a file, and runs the node's
-[start-up checks](../operate/monitoring.md#check-a-configuration). It exits with status 1 if the node
+[start-up checks](checks.md#start-up-checks). It exits with status 1 if the node
 wouldn't start or work.
 
-"Since" is the release that added a setting. Settings are never removed, so a valid file stays valid.
+Settings are never removed, so a valid file stays valid.
 
 ## A node
 
@@ -143,16 +143,15 @@ def _tables(kind: str, tables: Mapping[str, type[Struct]], defaults: dict[str, A
             text = inner.get(place) or inspect.cleandoc(table.__doc__ or "")
             if text:
                 yield f"{text}\n"
-        yield "| setting | type | default | since | description |"
-        yield "| --- | --- | --- | --- | --- |"
+        yield "| setting | type | default | description |"
+        yield "| --- | --- | --- | --- |"
         texts = _docstrings(table)
         for field in msgspec.structs.fields(table):
             name = field.encode_name
             if not place and name in tables:
                 continue
             default = "required" if field.required or name in given else _default(name, values)
-            since = _since(kind, f"{place}.{name}".removeprefix("."))
-            yield f"| `{name}` | {_type(field.type)} | {default} | {since} | {texts[name]} |"
+            yield f"| `{name}` | {_type(field.type)} | {default} | {texts[name]} |"
         yield ""
 
 
@@ -168,13 +167,6 @@ def _type(kind: Any) -> str:
     if UnsetType in get_args(kind):
         [kind] = (part for part in get_args(kind) if part is not UnsetType)
     return _TYPES[get_origin(kind) or kind]
-
-
-def _since(kind: str, setting: str) -> str:
-    for release, brought in RELEASED.items():
-        if setting in brought[kind].split():
-            return release
-    raise LookupError(f"add the {kind}'s setting {setting} to RELEASED, under the release that will ship it")
 
 
 def _docstrings(table: type[Struct]) -> dict[str, str]:

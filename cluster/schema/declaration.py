@@ -68,7 +68,7 @@ class Effect(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AfterRestore:
-    """The treatment of a write that a restored backup lacks (docs/operate/restore-replay.md)."""
+    """The treatment of a write that a restored backup lacks (docs/reference/replay.md)."""
 
     effect: Effect
     has_steps: bool

@@ -1,4 +1,4 @@
-"""Reads the region's latest theft, and its *items*: the work that is left (docs/operate/theft.md)."""
+"""Reads the region's latest theft, and its *items*: the work that is left (docs/incidents/theft.md)."""
 
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final

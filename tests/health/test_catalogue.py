@@ -32,7 +32,7 @@ from keycluster.health.catalogue import CHECKS, OTHER, run_checks
 from keycluster.health.checks import machines
 from keycluster.health.region import AddressTest, CaFile, Operators, assess
 from tests.support.health.statuses import NAMES, NOW, backups, condition, member, status
-from tests.support.shipped_monitoring import ROOT, RULES
+from tests.support.shipped_monitoring import ROOT, RULES, RULES_FILE
 
 DAY_S = 86_400
 ARCHIVE = ArchiveStatus(place="s3://a", strict=False, archived_index=9, last_snapshot=NOW, waiting_keys=0)
@@ -114,14 +114,14 @@ def test_each_kind_of_archive_warning_has_its_own_remedy():
     assert len({finding.remedy for finding in found["backups"].findings}) == len(kinds) > 2
 
 
-def test_the_manual_has_each_check_with_its_question_alerts_and_page():
-    rows = (ROOT / "docs/operate/monitoring.md").read_text().splitlines()
-    for check in CHECKS:
-        [row] = [row for row in rows if row.startswith(f"| `{check.name}` | {check.question} |")]
-        assert re.findall(r"`Keycluster(\w+)`", row) == list(check.alerts)
-        page, _, anchor = check.page.partition("#")
+def test_each_page_that_a_check_or_an_alert_names_has_that_heading():
+    sources = [*(ROOT / "keycluster/health").rglob("*.py"), RULES_FILE]
+    named = {link for path in sources for link in re.findall(r"\b[a-z]+/[\w-]+\.md(?:#[\w-]+)?", path.read_text())}
+    assert named >= {check.page for check in CHECKS}
+    for link in named:
+        page, _, anchor = link.partition("#")
         headings = re.findall(r"^#+ (.*)", (ROOT / "docs" / page).read_text(), re.MULTILINE)
-        assert anchor in ("", *(heading.lower().replace(" ", "-") for heading in headings)), check.page
+        assert anchor in ("", *(re.sub(r"[^\w -]", "", one.lower()).replace(" ", "-") for one in headings)), link
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ import pytest
 from tests.support.integrations.minio import PASSWORD, USER
 from tests.support.site.host import debian_system
 from tests.support.site.packages import HOST_PYTHON, NEXT_TARBALL, Packages, build_packages, build_released_packages
-from tests.support.site.page import PAGES, blocks
+from tests.support.site.page import ROOT, blocks
 from tests.support.site.site import ACCESS_KEY, CONFIG, PYTHON, TANG, Site, section
 from tests.support.waiting import wait_for
 
@@ -237,7 +237,7 @@ def test_setup_installs_the_tarball(site: Site, packages: Packages) -> None:
     machine.run("dpkg --remove keycluster; keycluster-*/install; dpkg --purge keycluster; keycluster --version")
 
     machine.run("keycluster-*/install; systemctl disable --now keycluster")
-    machine.run(blocks("sh", PAGES["packages"])["Install the tarball"][-1])
+    machine.run(blocks("sh", (ROOT / "docs/reference/setup.md").read_text())["Install the tarball"][-1])
     assert machine.run("find /usr -name '*keycluster*'; ls /etc/keycluster/node.toml") == f"{CONFIG}\n"
 
 
@@ -272,7 +272,7 @@ def test_a_node_of_the_last_release_upgrades_and_goes_back(site: Site, host: str
         assert "the installed program fails" not in machine.run("keycluster doctor || true")
         machine.run("systemctl restart keycluster")
     else:
-        with section("upgrade", "Switch to the package, and update drop-ins") as step:
+        with section("upgrade", "Switch to the package") as step:
             step(machine)
     check(metadata.version("keycluster"))
     machine.run(f"{back}; systemctl restart keycluster")

@@ -21,7 +21,7 @@ from tests.support.cli.packaging import ROOT
 from tests.support.processes import ServerProcess
 from tests.support.programs import program
 from tests.support.shown_output import check_shown_output
-from tests.support.site.page import PAGES, blocks
+from tests.support.site.page import blocks
 from tools.python_runtime import ARCHITECTURES
 from tools.tree import native_architecture
 
@@ -126,10 +126,11 @@ def test_a_later_build_in_another_environment_is_identical(release: Path, tmp_pa
     assert checksums(tmp_path / "dist/release") == checksums(release)
 
     shutil.copytree(release, tmp_path / "received")
-    guide = blocks("sh", PAGES["release"])
+    page = (ROOT / "docs/internals/release.md").read_text()
+    guide = blocks("sh", page)
     for script in (*guide["Verify somebody else's build"], *guide["List the libraries"]):
         shown = subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True)
-        check_shown_output(PAGES["release"], script, shown)
+        check_shown_output(page, script, shown)
 
 
 @pytest.mark.parametrize("source", ["*-any.whl", "*.tar.gz", "git"])

@@ -1,4 +1,4 @@
-"""The commands of docs/operate/failback.md, with two regions of real processes and applications that never stop."""
+"""The commands of docs/incidents/failback.md, with two regions of real processes and applications that never stop."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The procedures in docs/operate/, exactly as printed. With `-s` it prints the commands and their output."""
+"""The procedures in docs/operate/ and docs/incidents/, as printed. With `-s` it prints their output."""
 
 import re
 import shutil
@@ -50,24 +50,24 @@ def test_everyday_commands(site: Site) -> None:
         assert "the bucket" not in step(site["a"])
     with section("load-balancing", "The public address") as step:
         assert '"Keys": []' in step(desk)  # The application's keys are in another account.
-    with section("rotation", "Domain keys") as step:
+    with section("maintenance", "Rotate the domain key") as step:
         step(desk)
     before = authority.read_text()
-    with section("runbook", "Certificate") as step:
+    with section("maintenance", "Renew the CAs") as step:
         step(desk)
         site.check_application()
         step(desk)
     assert authority.read_text() != before
 
     desk.run("mv region.json lost.json")
-    with section("runbook", "Last operator key lost") as step:
+    with section("outages", "Last operator key lost") as step:
         step(site["a"])
         site.fetch_endpoints(site["a"], "/etc/keycluster")
         step(desk, LOST=site.access_key_id("lost.json"))
     assert site.is_refused("lost.json")
 
     desk.run("mv region.json stolen.json")
-    with section("runbook", "End a theft on a node") as step:
+    with section("stolen-credentials", "End a theft on a node") as step:
         step(site["a"])
         site.fetch_endpoints(site["a"], "/etc/keycluster")
     assert site.is_refused("stolen.json")
@@ -93,7 +93,7 @@ def test_restore(site: Site) -> None:
     assert site.is_refused("payments.json")
     assert "archive: s3://kms/archive" in desk.run("keycluster status")
     site.on_nodes(f"grep 'keep_days = 90' {CONFIG}")
-    assert desk.run("keycluster backup verify s3://kms --env-file bucket.env").count("is whole") == 2
+    assert desk.run("keycluster backup verify s3://kms --env-file bucket.env").count("is intact") == 2
 
 
 def test_backups(site: Site) -> None:
@@ -101,9 +101,9 @@ def test_backups(site: Site) -> None:
     desk, machine = site.desk, site.add("h")
     desk.run("for name in a b; do age-keygen -o $name.key; age-keygen -y $name.key > $name.pub; done")
     desk.run("gpg --batch --passphrase '' --quick-generate-key c future-default; gpg --armor --export > c.asc")
-    with section("recovery-key", "Create or replace it") as step:
+    with section("backups", "Create or replace it") as step:
         step(desk, WRITTEN_DOWN)
-    with section("recovery-key", "Encrypt the shares to their custodians") as step:
+    with section("backups", "Encrypt the shares to their custodians") as step:
         assert "share 1 of 3" in step(desk)
     shares = typed_shares(
         desk.run("gpgconf --kill all; keycluster recovery-key create --replace --shares 3/5", typed=WRITTEN_DOWN)
@@ -122,9 +122,9 @@ def test_backups(site: Site) -> None:
         desk.run('systemd-run --same-dir -E KEYCLUSTER_ENDPOINTS bash -c "$BLOCK"', {"BLOCK": step.left.pop()})
     [name] = wait_for(lambda: re.findall(r"\S+\.kcbackup", site.aws("s3 ls --recursive s3://backups")))
     with section("backups", "Buckets") as step:
-        assert "is whole" in step(desk, URL=f"s3://backups/{name}")
+        assert "is intact" in step(desk, URL=f"s3://backups/{name}")
     with section("backups", "Back up") as step:
-        assert "is whole" in step(desk)
+        assert "is intact" in step(desk)
     desk.run(f"keycluster access-key deactivate {site.access_key_id('payments.json')}")
     site.until_fit()  # It delivers the record.
 
@@ -140,7 +140,7 @@ def test_backups(site: Site) -> None:
 def test_archive(site: Site) -> None:
     """A node restarts during an outage of the store, and a restore to an earlier point takes a later key back."""
     desk, key = site.desk, site.desk.run("keycluster key create").strip()
-    with section("archive", "Check the archive") as step:
+    with section("backups", "Check the archive") as step:
         assert "restorable from" in step(desk, ARCHIVE="s3://kms")
     assert "rehearsed" in desk.run(
         "keycluster backup verify s3://kms --env-file bucket.env --decrypt", typed=site.shares
@@ -153,7 +153,7 @@ def test_archive(site: Site) -> None:
     wait_for(lambda: "can't archive to s3://kms/archive" in desk.run("keycluster status"))
     site.check_application()
     assert current_material(site, key) == material
-    with section("archive", "If the store is unreachable") as step:
+    with section("outages", "Bucket unreachable") as step:
         step(desk)
     wait_for(lambda: current_material(site, key) != material)
     site["s3"].run("systemctl start minio")
@@ -170,7 +170,7 @@ def test_archive(site: Site) -> None:
         shown = step(second, site.shares, BEFORE=before, KEY_ACCOUNT=ACCOUNT, SEAL="key-file")
     assert all(text in shown for text in (later, "aws.proxies", "public address", "systemctl enable --now keycluster"))
     assert second.run("keycluster data decrypt --in kept.b64 --endpoints /etc/keycluster/region.json") == "kept\n"
-    assert desk.run("keycluster backup verify s3://kms --env-file bucket.env").count("is whole") == 1
+    assert desk.run("keycluster backup verify s3://kms --env-file bucket.env").count("is intact") == 1
 
     site.fetch_endpoints(second, "/etc/keycluster")
     with section("take-back", "Find the key") as step:
@@ -191,7 +191,7 @@ def test_bucket_credentials(site: Site) -> None:
     unit.write_text(unit.read_text().replace(PASSWORD, new[1][1]))
     site["s3"].run("systemctl daemon-reload; systemctl restart minio")
     wait_for(lambda: "SignatureDoesNotMatch" in site.doctor().get("backups", ""))
-    with section("runbook", "Change the bucket's credentials") as step:
+    with section("maintenance", "Change the bucket's credentials") as step:
         step(site["a"], new)
         for host in "bc":
             step.again(site[host], new)
@@ -206,7 +206,7 @@ def test_majority_lost_and_an_absent_mount(site: Site) -> None:
     site.make_keys(20)
     site.lose("bc")
     wait_for(machine.file("/var/lib/keycluster/data/quorum-lost").exists)  # No operator reacts before the node does.
-    with section("runbook", "Majority lost") as step:
+    with section("outages", "Majority lost") as step:
         shown = step(machine, [("Type yes: ", "yes")])
     assert "known missing  nothing" in shown
     assert "node run" not in shown
@@ -263,7 +263,7 @@ def test_disk_full_and_clock_off(site: Site) -> None:
         return NO_RECORDS in machine.run(READY)
 
     wait_for(is_noticed)
-    with section("runbook", "Disk full") as step:
+    with section("outages", "Disk full") as step:
         assert NO_RECORDS in step(machine)
         machine.run("mount -o remount,size=8G /var/lib/keycluster")
         site.until_serves("b")
@@ -276,7 +276,7 @@ def test_disk_full_and_clock_off(site: Site) -> None:
     machine.run("echo import site >> /usr/lib/keycluster/current/python._pth")
     machine.run("systemctl restart keycluster; echo 120 > /run/clock-offset")
     wait_for(lambda: "clock is off" in str(site.status()["b"]["warnings"]))
-    with section("runbook", "Clock off") as step:
+    with section("outages", "Clock off") as step:
         assert re.search(r"clock is off by \+1\d\d s .* is not serving", step(site.desk))
         step(machine)
         site.until_serves("b")
@@ -323,9 +323,9 @@ def test_replace_a_machine(site: Site) -> None:
     machine = site.add("d")
     machine.file("token").write_text(site.desk.run("keycluster node create-token --az room-c --json"))
     shown = machine.run(f"! keycluster setup --token-file token --seal {TANG} --host c.example.net", typed=ACCESS_KEY)
-    assert "is the member at c.example.net" in shown
+    assert "is the node at c.example.net" in shown
     site.join(machine, "room-c")
-    with section("runbook", "Replace a machine") as step:
+    with section("maintenance", "Replace a machine") as step:
         assert "the bucket's access key" in step(site.desk, NODE="c")
     wait_for(lambda: site["c"].run("systemctl is-active keycluster || true") == "failed\n")
     assert set(site.status()) == set("abd")
@@ -338,7 +338,7 @@ def test_reuse_a_damaged_nodes_machine(site: Site) -> None:
     desk, machine = site.desk, site["c"]
     machine.run("systemctl stop keycluster; shred /var/lib/keycluster/data/state/state.db*")
     machine.run("! systemctl start keycluster")
-    with section("runbook", "Reuse the machine") as step:
+    with section("maintenance", "Reuse the machine") as step:
         step(desk, AZ="room-c")
         shutil.move(desk.file("join.token"), machine.file("join.token"))
         [new] = re.findall(r"node (\S+) of .* is serving", step(machine, NODE="c", SEAL=TANG))
@@ -354,14 +354,14 @@ def test_key_compromised(site: Site) -> None:
     """An application's access key is stolen, then an operator's, and then a machine with its seal."""
     desk = site.desk
     desk.run("keycluster iam access-key create --user billing --save applications.json --endpoints payments.json")
-    with section("runbook", "An application's access key") as step:
+    with section("stolen-credentials", "An application's access key") as step:
         assert "user/billing" in step(desk, STOLEN=site.access_key_id("applications.json"))
         step(desk, NAME="billing")
     assert site.is_refused("applications.json")
     site.check_application("new.json")
 
     desk.run("cp region.json operators.json")
-    with section("runbook", "An operator's access key") as step:
+    with section("stolen-credentials", "An operator's access key") as step:
         step(desk, STOLEN=site.access_key_id("operators.json"), ACCOUNT=ACCOUNT)
         step(desk)
     assert site.is_refused("operators.json")
@@ -464,10 +464,10 @@ def test_under_a_quorum(site: Site) -> None:
     with officers_at_work(site, "de") as approved:
         site.join(site.add("d"), "room-c")
         [old] = (name for name in site.status() if name.startswith("c"))
-        with section("runbook", "Replace a machine") as step:
+        with section("maintenance", "Replace a machine") as step:
             step(desk, NODE=old)
         desk.run("cp region.json stolen.json")
-        with section("runbook", "An operator's access key") as step:
+        with section("stolen-credentials", "An operator's access key") as step:
             step(desk, STOLEN=site.access_key_id("stolen.json"), ACCOUNT=ACCOUNT)
             step(desk)
     assert len(approved) == 2

@@ -1,4 +1,4 @@
-"""Applies the commands that rotate the domain key and the CAs (docs/operate/rotation.md).
+"""Applies the commands that rotate the domain key and the CAs (docs/operate/maintenance.md).
 
 A new generation is activated, every secret is resealed under it, and then the earlier generations are retired. `apply`
 unseals no secret, but it alone decides that none is left under an old generation: it walks all rows itself, and accepts

@@ -1,4 +1,4 @@
-"""Replays, in a restored region, the revocations that were made after its backup (docs/operate/restore-replay.md).
+"""Replays, in a restored region, the revocations that were made after its backup (docs/reference/replay.md).
 
 A revocation is an update that can take access away, such as disabling a key or narrowing a policy.
 

@@ -57,7 +57,7 @@ _DEPENDENT: Final = (Revocation.COPY_GROUP_DENIALS, Revocation.DELETE_POLICY, Re
 _CANCELLATIONS: Final = (Revocation.CANCEL_KEY_DELETION, Revocation.CANCEL_CLOSURE)
 _AMBIGUOUS: Final = (
     "unique id for {name}, and the replay may give that name to another. Instead of using --ignore, check whom it "
-    'meant, and confirm with --without-trail: see "Reused names" in docs/operate/restore-replay.md'
+    'meant, and confirm with --without-trail: see "Reused names" in docs/reference/replay.md'
 )
 _UNORDERED: Final = "certain order relative to {event}, which another copy of the region wrote"
 _UNKNOWN: Final = Rule(Effect.UNKNOWN)

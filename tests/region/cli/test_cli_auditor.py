@@ -17,7 +17,7 @@ from tests.support.region.dev_region import dev_region
 from tests.support.site.page import blocks
 from tests.support.waiting import wait_for
 
-RUNBOOK = Path(__file__).parents[3] / "docs/operate/runbook.md"
+RUNBOOK = Path(__file__).parents[3] / "docs/incidents/stolen-credentials.md"
 
 
 @pytest.fixture(scope="module")

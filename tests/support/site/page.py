@@ -1,10 +1,12 @@
-"""Extracts the commands from the procedures in docs/operate/, and makes their output safe to print."""
+"""Extracts the commands from the procedures in docs/operate/ and docs/incidents/, and masks their output."""
 
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-PAGES = {path.stem: path.read_text() for path in (ROOT / "docs/operate").glob("*.md")}
+PAGES = {
+    path.stem: path.read_text() for folder in ("operate", "incidents") for path in (ROOT / "docs" / folder).glob("*.md")
+}
 SHARE = re.compile(r"(?:^ ?\d+ [a-z]+(?: +\d+ [a-z]+)*\n){6}", re.MULTILINE)
 TOKEN = re.compile(r"keycluster-join-1\.[\w.=-]+")
 TERMINAL_CODE = re.compile(r"\x1b\[\??\d*[A-Za-z]")

@@ -73,7 +73,7 @@ class Section:
     """The blocks under a heading that run on the site. Calling it runs the next, and prints and checks its output."""
 
     def __init__(self, page: str, heading: str) -> None:
-        """`page` is a name in docs/operate/, or a path in docs/."""
+        """`page` is a name in `PAGES`, or a path in docs/."""
         self._page = PAGES.get(page) or (ROOT / "docs" / page).read_text()
         self.left = list(filter(has_place, blocks("sh", self._page)[heading]))
         self.commands = 0
@@ -223,7 +223,7 @@ class Site:
             step(self["kms"])
             step(first)
         self.fetch_endpoints(first)
-        with section("runbook", "Let applications in") as inner:
+        with section("install", "Let applications in") as inner:
             inner(self.desk)
             inner(self.desk)
         return step.commands + 2  # The page asks in prose for the copy, and for moving the endpoints file.
@@ -247,7 +247,7 @@ class Site:
             run(self[host], [("join token: ", token), *ACCESS_KEY])
 
     def join(self, machine: SiteHost, az: str) -> None:
-        with section("runbook", "Let a machine join") as step:
+        with section("maintenance", "Let a machine join") as step:
             step(self.desk, AZ=az)
             shutil.move(self.desk.file("join.token"), machine.file("join.token"))
             [node] = re.findall(r"node (\S+) of .* is serving", step(machine, ACCESS_KEY, SEAL=TANG))

@@ -1,4 +1,4 @@
-"""The dashboard and the alert rules that are shipped ask for metrics that exist, and the manual explains each alert."""
+"""The dashboard and the alert rules that are shipped ask for metrics that exist, and each alert has a response."""
 
 import re
 
@@ -6,7 +6,7 @@ from keycluster.cluster.wire.errors import ERRORS
 from keycluster.node.common.monitoring.metric import Kind
 from keycluster.node.hsm.monitoring.catalogue import HSM_METRICS
 from keycluster.node.kms.monitoring.catalogue import METRICS
-from tests.support.shipped_monitoring import DASHBOARD, QUERIES, ROOT, RULES
+from tests.support.shipped_monitoring import DASHBOARD, QUERIES, RULES
 
 HISTOGRAM = ("_bucket", "_sum", "_count")
 SERIES = {
@@ -31,9 +31,7 @@ def test_error_codes_exist() -> None:
 
 
 def test_every_alert_is_explained() -> None:
-    """The manual gives a remedy for each alert, and lists no other alerts."""
-    page = (ROOT / "docs/operate/monitoring.md").read_text()
-    assert {rule["alert"] for rule in RULES} == set(re.findall(r"`(Keycluster[A-Z]\w+)`", page))
+    assert all(rule["annotations"]["response"] for rule in RULES)
     assert {rule["labels"]["severity"] for rule in RULES} == {"critical", "warning"}
 
 
