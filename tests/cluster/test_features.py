@@ -155,14 +155,19 @@ def test_only_apply_and_readers_of_stored_data_know_older_versions():
     assert found == READERS_OF_OLDER_DATA
 
 
-def test_formats_md_describes_every_feature_under_its_version():
+def test_formats_md_lists_every_feature_under_its_version():
     sections = re.split(r"(?m)^### Version (\d+)$", (ROOT / "docs/internals/formats.md").read_text())[1:]
     described = {
         (name, int(version))
         for version, text in zip(sections[::2], sections[1::2], strict=True)
-        for name in re.findall(r"(?m)^\| `([A-Z_\d]+)` \|", text)
+        for name in re.findall(r"`([A-Z_\d]+)`", text.partition("\n## ")[0])
     }
     assert not {(name, feature.since) for name, feature in FEATURES.items()} - described
+
+
+def test_every_feature_has_a_docstring():
+    described = re.findall(r'(?m)^(\w+): Final = Feature\(.*\n"""', (ROOT / "cluster/features.py").read_text())
+    assert described == list(FEATURES)
 
 
 @pytest.mark.parametrize(("table", "newest"), [(FEATURES, KNOWN.newest), (LINK_FEATURES, HSM_LINK_VERSION)])

@@ -10,7 +10,7 @@ from keycluster.simulations.torture.run import SUPPORTED as TORTURE
 
 MANUAL = Path(__file__).parents[2] / "docs/internals/simulation.md"
 PROGRAMS = ("core", "region", "linked", "torture")
-ROW = re.compile(r"^\| (`[a-z`, -]+`) \| (all|(?:core|region|linked)[a-z, ]*) \| [^|\n]+ \|$", re.MULTILINE)
+ROW = re.compile(r"^\| (`[a-z`, -]+`) \| (all|(?:core|region|linked)[a-z, ]*) \|$", re.MULTILINE)
 
 
 def in_manual() -> list[tuple[str, set[str]]]:
