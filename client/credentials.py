@@ -1,4 +1,4 @@
-"""Access keys, and the providers from which a client gets and renews them (docs/start/credentials.md).
+"""Access keys, and the providers from which a client gets and renews them (docs/keys/python.md).
 
 A provider holds only settings, so clients, regions and forked processes can share one. `renewal.py` runs it.
 """
@@ -118,7 +118,24 @@ class FetchContext(Struct):
 
 
 class CredentialProvider(ABC):
-    """A source of access keys. Subclass it to read them from a secret store, for example."""
+    """A source of access keys. Subclass it to read them from a secret store, for example.
+
+    Its `fetch` returns `FetchedCredentials`. Plain `Credentials` are never replaced, so for an `Endpoints` that you
+    construct, wrap a provider in `Credentials.from_provider`. Each failover region renews its own credentials.
+
+    - A session is renewed in the background after about two thirds of its duration. If that fails, the client keeps the
+      session, logs a warning to `keycluster.client.renewal`, and retries about every 10 s.
+    - A new access key is used only once a node has accepted it, so a half-written or wrong endpoints file breaks no
+      running client. Until the file works again, the client renews from its last content that did.
+    - When a client opens, it first tries the credentials in the endpoints file. Calls wait for that attempt for at most
+      5 s, or half of their timeout.
+    - Calls in flight finish with the old access key. A call that is rejected because its access key has expired or was
+      revoked is repeated with a new one.
+    - A write is never executed twice. If an attempt gets no response and the access key is then revoked, the client
+      can't find out whether the write took effect, and raises `DeadlineExceeded`.
+    - If the client can't get any credentials, a call raises `CredentialsUnavailable` with the cause. If the region has
+      rejected its access key and no new one is available, the cause is a note on the region's error.
+    """
 
     @abstractmethod
     async def fetch(self, sts: StsClients) -> FetchedCredentials:
@@ -257,6 +274,9 @@ class CertificateLogin(CredentialProvider):
     """Assumes a role with an X.509 certificate, through IAM Roles Anywhere. Needs no access key.
 
     The files are PEM or DER, and are read again for each session. `certificate_file` may also have the chain.
+
+    If the certificate and the key don't match, as in the middle of their renewal, a login waits 1.5 s for them. After
+    that, a running client keeps its session and tries again later.
     """
 
     role_arn: str

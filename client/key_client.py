@@ -145,6 +145,28 @@ class KeyClient(RegionOperations):
     If the region has a quorum, a call that affects custody raises `ApprovalRequiredException`. Submit the officers'
     signatures with `submit_approvals`, and repeat the call on the same client, which fills in the same `claim`. To
     repeat it on another client, pass your own `claim` of 16 random bytes to both calls.
+
+    Where bytes are expected, any buffer will do, such as a NumPy array, whose shape and type aren't kept. A `str`
+    raises `TypeError`. If one of the given nodes is running, the client learns all others from it.
+
+    With `failover_regions`, a cryptographic call fails over if all keys that it uses are multi-Region keys:
+
+    - If a region doesn't respond, a call moves on after about 2 s, or sooner if `timeout` is short. Later calls skip
+      that region while its health checks fail. If no region serves, the first one's error is raised, with the others as
+      notes.
+    - A disabled key, a denial or throttling never causes a failover. A client that has seen a key disabled, or a call
+      denied, doesn't fail that call over in a later outage either.
+    - An alias must name the same multi-Region key that the client last saw under it in its own region.
+    - A region that returns is tried last until it has compared its keys with the client's other regions, or is no
+      longer linked to them.
+    - A region that was restored, or started from old disks, counts as unavailable until an operator confirms the
+      restore. For 7 days after that, or after `region link confirm`, a call fails over if the region lacks its key,
+      even if that key was deleted on purpose. The call must name the key by id or ARN, and the key must be in the
+      caller's account, which a link must list. A missing alias, a ReEncrypt between two keys and a Decrypt without
+      `key_id` don't fail over, because that might bypass a disabled key or a denial.
+
+    With `fallback_regions`, only `decrypt_stream` and `decrypt_text` try other regions, after any error. If a region is
+    down, a call waits for the whole `timeout`, and that region is tried last for the next 30 s.
     """
 
     def __init__(

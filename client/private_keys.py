@@ -117,7 +117,12 @@ class _KmsKey[Public]:
 
 
 class KmsRSAPrivateKey(_KmsKey[rsa.RSAPublicKey], rsa.RSAPrivateKey):
-    """An `RSAPrivateKey` that signs with PKCS #1 v1.5 or PSS, or decrypts with OAEP. `arn` names its KMS key."""
+    """An `RSAPrivateKey` that signs with PKCS #1 v1.5 or PSS, or decrypts with OAEP. `arn` names its KMS key.
+
+    `sign` takes SHA-256, SHA-384 or SHA-512, also as `Prehashed`, for the JWT algorithms `RS256` to `RS512` and `PS256`
+    to `PS512`. PSS needs MGF1 with the same hash, and a salt as long as the digest, such as `PSS.DIGEST_LENGTH`.
+    `decrypt` takes SHA-256 or SHA-1, MGF1 with the same hash, and no label. The plaintext can't be empty.
+    """
 
     @property
     @override
@@ -169,7 +174,11 @@ class KmsRSAPrivateKey(_KmsKey[rsa.RSAPublicKey], rsa.RSAPrivateKey):
 
 
 class KmsEllipticCurvePrivateKey(_KmsKey[ec.EllipticCurvePublicKey], ec.EllipticCurvePrivateKey):
-    """An `EllipticCurvePrivateKey` that signs with ECDSA, or derives secrets with ECDH. `arn` names its KMS key."""
+    """An `EllipticCurvePrivateKey` that signs with ECDSA, or derives secrets with ECDH. `arn` names its KMS key.
+
+    `sign` needs SHA-256 on P-256 (`ES256` in a JWT) and secp256k1 (`ES256K`), SHA-384 on P-384 (`ES384`), and SHA-512
+    on P-521 (`ES512`). It takes `Prehashed`, and isn't deterministic. `exchange` works on the three NIST curves.
+    """
 
     @property
     @override
@@ -205,7 +214,7 @@ class KmsEllipticCurvePrivateKey(_KmsKey[ec.EllipticCurvePublicKey], ec.Elliptic
 
 
 class KmsEd25519PrivateKey(_KmsKey[ed25519.Ed25519PublicKey], ed25519.Ed25519PrivateKey):
-    """An `Ed25519PrivateKey` that signs messages of 1 to 4,096 bytes. `arn` names its KMS key."""
+    """An `Ed25519PrivateKey` that signs messages of 1 to 4,096 bytes (`EdDSA` in a JWT). `arn` names its KMS key."""
 
     @override
     def sign(self, data: Buffer) -> bytes:
@@ -226,6 +235,11 @@ def load_private_key(
     Calls GetPublicKey once. The result keeps the key that an alias names now, even if the alias moves later.
     `grant_tokens` and `timeout` apply to every call. Raises the client's errors, and `cryptography`'s
     `UnsupportedAlgorithm` for an ML-DSA or ML-KEM key.
+
+    Threads can share the key. Its methods need `kms:Sign`, `kms:Decrypt` or `kms:DeriveSharedSecret`. Besides the
+    client's errors, they raise `UnsupportedAlgorithm` for other parameters or a method that the key's usage doesn't
+    allow, `ValueError` for input of the wrong size or curve or a ciphertext that doesn't decrypt, and `TypeError` for
+    any export of the private key, or pickling.
     """
     _check_client(client)
     key = client.get_public_key(key_id=key_id, grant_tokens=grant_tokens, timeout=timeout)

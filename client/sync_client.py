@@ -43,6 +43,12 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
     Create one and share it between all threads or greenlets. It connects at its first call, or on entering `with`.
     After a fork, the child process opens its own connections and starts with an empty data key cache. Ctrl-C cancels
     the current call and leaves the client usable; an interrupted write may still take effect.
+
+    One background thread serves the connections. Files, iterables and `progress` callbacks are used only in the calling
+    thread, and timeouts don't apply to them. Timeouts hold under freezegun. If something blocks the background thread,
+    such as a log handler, a call ends about half a second after its timeout. Calls work in `atexit` handlers, but later
+    ones raise `ClientClosed`. After gevent's monkey patching, other greenlets run while a call waits. eventlet isn't
+    supported. In uWSGI's master, each call has its own thread and connection.
     """
 
     def __init__(

@@ -3,6 +3,8 @@
 Enable them in the top-level conftest.py:
 
     pytest_plugins = ["keycluster.testing"]
+
+The fixtures bypass HTTP_PROXY. Only clients of KMS, IAM and STS are pointed at the region.
 """
 
 import json

@@ -53,18 +53,48 @@ These have the same meaning in every synopsis that shows them, unless the comman
 
 {shared}
 
+### Aliases as key names
+
+If AWS's operation doesn't accept an alias, a command first resolves it, and prints the key that it found. That needs
+`kms:DescribeKey` on the key, or `kms:ListAliases`.
+
+### Destructive commands
+
+Commands that disable, delete, revoke or detach something, move an alias or replace a policy act without a prompt. On
+standard error, they print their target's last use, any policy that they have removed, and a command that undoes the
+change. That command reads a removed policy from a file, in which you must save it first. The lookups take at most 3 s,
+and appear in the audit trail. If one is denied, its detail is unknown, and `--json` skips them all. Uses of grants,
+aliases and policies aren't tracked, so the last use is that of their key, user or role. A role's or session's comes
+from the delivered audit records, and HSMs record none.
+
+With `--dry-run`, the region executes the command's requests on a copy of its state, so the dry run fails if the command
+would. It also shows the risks of a new policy. If you lack the permission, it still describes the step, and exits
+with 1. The dry runs of `node remove`, `theft` and `hsm` commands only read, and don't prove that the command would
+succeed.
+
 ## Exit status
 
 | status | meaning |
 | --- | --- |
 | 0 | success |
-| 1 | failure or an [incomplete result](../start/usage.md#incomplete-results), with the reason on standard error |
+| 1 | failure or an [incomplete result](#incomplete-results), with the reason on standard error |
 | 2 | usage error |
 | 130 | interrupted with Ctrl-C, or a bulk change ended by SIGTERM |
 
 `data verify`, `data mac --check`, `audit verify`, `iam simulate`, `test simulate` and `test torture` exit with 1 for a
 negative result, and with 2 if they could not run. `node run` and `hsm run` exit with 1 if a restart can't help, with 75
 after a transient fault, and with 70 after a bug.
+
+### Incomplete results
+
+If a result may be incomplete, the command prints what it has, and names each omission on standard error after
+`incomplete:`. With `--json`, the last line there is an error object with the code `Incomplete` and a list of
+`omissions`. A detail that you may not read, such as a key's tags, is shown as `?`, or left out of the JSON. These are
+no omissions: audit records that nodes are about to deliver, expired days, whatever your own `--limit` cuts off, and the
+aliases, tags and last use of another account's key, which no policy can show.
+
+If a command that makes many changes fails or is interrupted, it lists what is `done` and what is `remaining`. A call
+without a response counts as remaining. Run the command again to finish.
 
 {commands}
 

@@ -1,5 +1,6 @@
 """Generates docs/reference/api.md, which lists the supported operations and the unsupported ones of AWS."""
 
+import inspect
 import textwrap
 from collections import Counter
 from collections.abc import Sequence
@@ -40,6 +41,10 @@ service as a prefix, as in the native API and in policies.
 | --- | --- | --- | --- | --- |
 {rows}
 
+## Notes on operations
+
+{notes}
+
 ## Not supported
 
 {missing}[aws-compatibility.md](aws-compatibility.md#not-supported) lists the features of AWS that are missing. In
@@ -67,6 +72,7 @@ def write_docs_page(api: Api, operations: Sequence[Operation]) -> str:
         own=by_service[Service.KEYCLUSTER],
         operators=sum(operation.plane is Plane.OPERATOR for operation in operations),
         rows="\n".join(map(_row, operations)),
+        notes="\n\n".join(f"### {one.name}\n\n{inspect.cleandoc(one.notes)}" for one in operations if one.notes),
         missing=textwrap.fill(", ".join(missing), 120) + ".\n\n" if missing else "",
         refused="\n".join(_refused(operation) for operation in operations if operation.refused),
     )

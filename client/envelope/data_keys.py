@@ -39,6 +39,9 @@ class DataKeyCacheLimits:
     The region doesn't see a reuse. So the client may keep working for `seconds_max` after a key is disabled or a
     permission is revoked, and the audit trail has one record for many messages. Anyone who learns a data key can read
     all messages under it. Raises ValueError if a limit is out of range.
+
+    Each client has its own cache, in memory. A cached data key is overwritten when it expires or the client closes, but
+    any copies that Python has made are freed without being overwritten.
     """
 
     seconds_max: float

@@ -3,6 +3,11 @@
 A renewal has two steps: redeem the refresh token for an identity token, and start a session with that. Providers that
 rotate refresh tokens end the whole login if one is used twice. So the first step holds the write lock, and saves the
 new refresh token before anything else can fail.
+
+Commands that run at the same time share one renewal. If a process is killed while the provider replaces the refresh
+token, the next one tries the old token, and the person logs in again if the provider refuses it. After Ctrl-C or a
+timeout, a command waits up to 12 s to save the new token. A session is renewed early after the machine restarts or its
+date jumps, so a wrong date matters only to TLS certificates and to AWS's signatures.
 """
 
 import atexit

@@ -105,6 +105,8 @@ class Operation:
     """Whether it affects custody: it can lead to getting, using or destroying another account's keys, or to weakening
     the archive or the recovery key (docs/internals/decisions/custody.md). `apply` reads this, so it changes only
     with a version."""
+    notes: str = ""
+    """Rules that the summary leaves out, in Markdown. `make api` copies them to docs/reference/api.md."""
 
     @property
     def is_aws(self) -> bool:
@@ -132,17 +134,20 @@ def kms_operation(
     destination_action: str | None = None,
     clearances: int = 1,
     aliases: bool = False,
+    notes: str = "",
 ) -> Operation:
     """Describes an operation of AWS KMS. Its action is `kms:NAME` by default."""
     action = action or f"kms:{name}"
     return Operation(
-        name, Plane.READ, key_states, unavailable, summary, action, destination_action, clearances, aliases
+        name, Plane.READ, key_states, unavailable, summary, action, destination_action, clearances, aliases, notes=notes
     )
 
 
-def iam_operation(name: str, summary: str, *, refused: tuple[str, ...] = (), clearances: int = 1) -> Operation:
+def iam_operation(
+    name: str, summary: str, *, refused: tuple[str, ...] = (), clearances: int = 1, notes: str = ""
+) -> Operation:
     """Describes an operation of IAM, STS or Roles Anywhere. `name` begins with the service, and is the action."""
-    operation = Operation(name, Plane.READ, None, KMSInternalException, summary, name)
+    operation = Operation(name, Plane.READ, None, KMSInternalException, summary, name, notes=notes)
     return replace(operation, service=Service(name.partition(":")[0]), refused=refused, clearances=clearances)
 
 
@@ -156,15 +161,23 @@ def native_operation(
     clearances: int = 1,
     hides_its_time: bool = False,
     scopes: tuple[Scope, ...] = (),
+    notes: str = "",
 ) -> Operation:
     """Describes an operation that AWS lacks, and that a policy can allow."""
     operation = Operation(name, Plane.READ, key_states, unavailable, summary, action, service=Service.KEYCLUSTER)
     scopes = (*scopes, Scope.CUSTODY) if Scope.DAILY in scopes else scopes
-    return replace(operation, clearances=clearances, hides_its_time=hides_its_time, scopes=scopes)
+    return replace(operation, clearances=clearances, hides_its_time=hides_its_time, scopes=scopes, notes=notes)
 
 
 def operator_operation(
-    name: str, summary: str, *, custody: bool, scopes: tuple[Scope, ...], shown: tuple[str, ...], is_daily: bool = True
+    name: str,
+    summary: str,
+    *,
+    custody: bool,
+    scopes: tuple[Scope, ...],
+    shown: tuple[str, ...],
+    is_daily: bool = True,
+    notes: str = "",
 ) -> Operation:
     """Describes an operation that needs an operator's access key.
 
@@ -172,7 +185,7 @@ def operator_operation(
     """
     scopes = (*scopes, Scope.DAILY) if is_daily and not custody else scopes
     scopes = (*scopes, Scope.CUSTODY) if custody and Scope.DAILY not in scopes else scopes
-    operation = native_operation(name, summary, action=f"keycluster:{name}", scopes=scopes)
+    operation = native_operation(name, summary, action=f"keycluster:{name}", scopes=scopes, notes=notes)
     return replace(operation, plane=Plane.OPERATOR, shown=shown, custody=custody)
 
 

@@ -133,7 +133,15 @@ _NOT_REPLAYED: Final = AfterRestore(Effect.NEITHER, has_steps=False)
 DECLARATIONS: Final = (
     write(
         CreateInstanceProfile,
-        iam_operation("iam:CreateInstanceProfile", "Creates an instance profile, which grants nothing here."),
+        iam_operation(
+            "iam:CreateInstanceProfile",
+            "Creates an instance profile, which grants nothing here.",
+            notes="""
+            Tools such as Ansible create an instance profile beside each role. Profiles are stored with their tags and
+            at most one role, but a region has no instances. `keycluster iam role delete --all` removes a role from its
+            profiles. After a restore, profiles are as they were in the backup.
+            """,
+        ),
         sent_by=SentBy.ACCOUNT,
         grows=True,
         cost=size_only,

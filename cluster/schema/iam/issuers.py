@@ -246,6 +246,27 @@ DECLARATIONS: Final = (
             custody=True,
             scopes=(),
             shown=(),
+            notes="""
+            The URL must equal the identity tokens' `iss` claim, including any trailing slash, and differ from other
+            issuers' by more than case. Signing keys may be RSA (2,048 to 8,192 bits), P-256, P-384, P-521 or Ed25519,
+            and others are skipped. If none of a known issuer's keys stays, the call needs `replace`: entirely new keys
+            usually mean a second issuer with the same URL, whose tokens could then assume the first one's roles. A
+            bearer token is stored encrypted, and sent to all allowed hosts.
+
+            With discovery, the first fetch happens during the call, so wrong settings are rejected with the reason.
+            Afterwards:
+
+            - The leader fetches the keys every 5 minutes, and a key that the issuer has removed stops working.
+            - If no stored key verifies a token, the leader fetches them, at most once in 5 s for each issuer. The
+              request waits up to 7 s. Up to 64 requests wait in each process, and further ones are throttled.
+            - If a fetch fails or finds no usable key, the stored keys stay valid, and the leader retries every 30 s.
+              The metric `keycluster_issuers_failing` counts such issuers.
+            - A restore drops discovered keys, which are fetched again once it is confirmed. The replay narrows static
+              keys.
+
+            A key's fingerprint is the SHA-256 of its DER SubjectPublicKeyInfo. The audit events RegisterIssuer and
+            UpdateIssuerKeys have the fingerprints in `responseElements.keySha256`.
+            """,
         ),
         sent_by=SentBy.OPERATOR,
         grows=True,

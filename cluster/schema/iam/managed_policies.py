@@ -236,7 +236,16 @@ class SetDefaultPolicyVersion(Body, frozen=True, tag=20):
 DECLARATIONS: Final = (
     write(
         CreatePolicy,
-        iam_operation("iam:CreatePolicy", "Creates a managed policy."),
+        iam_operation(
+            "iam:CreatePolicy",
+            "Creates a managed policy.",
+            notes="""
+            Only the default version is in effect, and a policy can't be attached outside its account. Repeating an
+            attachment or a group membership changes nothing. Detaching a policy that isn't attached gets
+            `NoSuchEntity`, exceeding a limit gets `LimitExceeded`, and deleting a policy, version, user, group, role or
+            instance profile that is still in use gets `DeleteConflict`.
+            """,
+        ),
         sent_by=SentBy.ACCOUNT,
         grows=True,
         cost=lambda body: Footprint(new_policy=body.document),

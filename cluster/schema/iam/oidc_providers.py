@@ -130,6 +130,10 @@ DECLARATIONS: Final = (
             "iam:CreateOpenIDConnectProvider",
             "Sets the audiences that the account accepts from an issuer. An operator registers the issuer itself.",
             refused=("context_provider", "identity_center_instance_arn"),
+            notes="""
+            A provider never changes the issuer's signing keys, and never makes a node contact its URL. It can be
+            created before the issuer is registered, but identity tokens are rejected until then.
+            """,
         ),
         sent_by=SentBy.ACCOUNT,
         grows=True,

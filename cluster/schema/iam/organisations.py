@@ -63,6 +63,9 @@ DECLARATIONS: Final = (
             custody=True,
             scopes=(),
             shown=(),
+            notes="""
+            An account is in at most one organisation, and an organisation has no policies of its own.
+            """,
         ),
         sent_by=SentBy.OPERATOR,
         grows=True,

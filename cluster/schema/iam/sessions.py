@@ -231,7 +231,18 @@ DECLARATIONS: Final = (
     # Any valid access key may ask for its own identity, regardless of policies.
     read(
         iam_operation(
-            "sts:GetCallerIdentity", "Returns the account and principal of the caller's access key.", clearances=0
+            "sts:GetCallerIdentity",
+            "Returns the account and principal of the caller's access key.",
+            clearances=0,
+            notes="""
+            It is the only operation that can be presigned. Others get `IncompleteSignature`, because a replay would
+            repeat a write or return credentials. The URL is valid for `X-Amz-Expires` seconds and for 15 minutes at
+            most, and stops working with its access key. Each use is in the signer's audit trail, with the sender's
+            address.
+
+            IAM and STS take their parameters from a POST's body, or from the URL of a GET or POST. The URL and headers
+            are limited to 16 KiB together. Proxies often log URLs, so send an identity token in the body.
+            """,
         ),
         recorded=(),
         resources=(),
@@ -248,6 +259,12 @@ DECLARATIONS: Final = (
                 "provided_contexts",
                 "minimum_session_token_size",
             ),
+            notes="""
+            A duplicate or reserved tag key, an overridden transitive tag, or a transitive key without its tag gets
+            `InvalidParameterValue`. As in CloudTrail, the audit record's `requestParameters` has `policy`,
+            `policyArns`, `tags` and `transitiveTagKeys`. Tags from an identity token are in `principalTags`, and
+            inherited ones in `incomingTransitiveTags`.
+            """,
         ),
         sent_by=SentBy.ACCOUNT,
         grows=True,
@@ -273,6 +290,17 @@ DECLARATIONS: Final = (
             "sts:AssumeRoleWithWebIdentity",
             "Assumes a role with an identity token, for workloads that have no access key.",
             refused=("provider_id", "minimum_session_token_size"),
+            notes="""
+            The identity token is a JWT of up to 20,000 characters, with `iss`, `sub`, `exp`, and an accepted audience
+            in `aud` or `azp`. Clocks may differ by five minutes. Surrounding white space is ignored, and so are empty
+            or null optional claims. A token that the role doesn't trust gets `AccessDenied`, whatever its audience, so
+            that its holder learns nothing about the account's providers.
+
+            The claim `https://aws.amazon.com/tags` has session tags, as `{"principal_tags": {"tenant": ["acme"]},
+            "transitive_tag_keys": ["tenant"]}` or in AWS's flattened form. A role that doesn't allow `sts:TagSession`
+            rejects such a token. The claim `https://aws.amazon.com/role_session_name` names the session.
+            `RoleSessionName` can then be left out, and must not differ.
+            """,
         ),
         sent_by=SentBy.TOKEN,
         grows=True,
@@ -297,6 +325,12 @@ DECLARATIONS: Final = (
             "Returns temporary credentials with the caller's permissions, except for IAM and operators' operations.",
             refused=("serial_number", "token_code", "minimum_session_token_size"),
             clearances=0,
+            notes="""
+            Only a user or root with a long-term access key can call it, and no policy can allow or deny it. The
+            credentials last 15 minutes to 36 hours, by default 12 hours, and a root's an hour at most. They can't call
+            GetSessionToken again. A user's calls with them are recorded with the type `IAMUser`, the temporary
+            `accessKeyId`, and a `sessionContext`.
+            """,
         ),
         sent_by=SentBy.ACCOUNT,
         grows=True,
@@ -309,7 +343,13 @@ DECLARATIONS: Final = (
     # AWS lacks these two. Their actions have the prefix `iam:`, so that `iam:*` allows and denies them.
     read(
         native_operation(
-            "ListRoleSessions", "Lists a role's or the account's sessions (paginated).", action="iam:ListRoleSessions"
+            "ListRoleSessions",
+            "Lists a role's or the account's sessions (paginated).",
+            action="iam:ListRoleSessions",
+            notes="""
+            It needs `iam:ListRoleSessions` on the role, or on `role/*` for the whole account. With `AccessKeyId` it
+            finds one session, also one that the caller started in another account.
+            """,
         ),
         recorded=("role_name", "limit", "marker"),
         resources=("role_name",),
@@ -320,6 +360,10 @@ DECLARATIONS: Final = (
             "RevokeRoleSessions",
             "Revokes one session or all of a role's, and those chained from them. On return, no node accepts them.",
             action="iam:RevokeRoleSessions",
+            notes="""
+            It needs `iam:RevokeRoleSessions` on the role, or, for a session from GetSessionToken, on the user or root.
+            The access key that started a session can revoke it without that permission.
+            """,
         ),
         sent_by=SentBy.ACCOUNT,
         grows=False,

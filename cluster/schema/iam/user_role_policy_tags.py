@@ -63,7 +63,14 @@ class UntagRole(Body, frozen=True, tag=41):
 DECLARATIONS: Final = (
     write(
         TagUser,
-        iam_operation("iam:TagUser", "Adds tags to a user, or replaces their values."),
+        iam_operation(
+            "iam:TagUser",
+            "Adds tags to a user, or replaces their values.",
+            notes="""
+            The tag keys of users and roles ignore case, but those of policies don't. As at AWS, lists of users, roles
+            and policies leave out tags.
+            """,
+        ),
         sent_by=SentBy.ACCOUNT,
         grows=True,
         cost=lambda body: Footprint(user=body.user),

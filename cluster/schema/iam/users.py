@@ -86,7 +86,19 @@ DECLARATIONS: Final = (
     ),
     write(
         UpdateUser,
-        iam_operation("iam:UpdateUser", "Changes a user's name or path. Its unique id and access keys stay."),
+        iam_operation(
+            "iam:UpdateUser",
+            "Changes a user's name or path. Its unique id and access keys stay.",
+            notes="""
+            Like UpdateGroup, it needs permission on both the old and the new ARN. The user keeps its groups, policies
+            and sessions too, but requests in flight may be rejected.
+
+            Key policies, trust policies and grants that have the user as their principal follow it, and never apply to
+            a new user with the old name. But a `Resource` element or a condition compares names, so one with the old
+            name no longer matches. As at AWS, a deleted user or role appears in a policy as its unique id, and matches
+            nobody. Remove it before you store the policy again.
+            """,
+        ),
         sent_by=SentBy.ACCOUNT,
         grows=True,
         cost=lambda body: Footprint(user=body.user),

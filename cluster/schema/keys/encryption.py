@@ -13,6 +13,10 @@ DECLARATIONS: Final = (
             "Encrypts up to 4,096 bytes, or fewer with an RSA key. Only a symmetric ciphertext identifies its key.",
             KeyStates.ENABLED,
             KeyUnavailableException,
+            notes="""
+            With RSA keys of 2,048, 3,072 and 4,096 bits, `RSAES_OAEP_SHA_256` encrypts up to 190, 318 and 446 bytes,
+            and `RSAES_OAEP_SHA_1` up to 214, 342 and 470. RSA has no encryption context.
+            """,
         ),
         recorded=("key_id", "encryption_algorithm", "encryption_context"),
         resources=("key_id",),
@@ -23,6 +27,12 @@ DECLARATIONS: Final = (
             "Decrypts a ciphertext. RSA needs `key_id`; otherwise a wrong `key_id` raises IncorrectKeyException.",
             KeyStates.ENABLED,
             KeyUnavailableException,
+            notes="""
+            Unknown key material gives `InvalidCiphertextException`, or the retryable `KeyUnavailableException` if the
+            region may lack material of a multi-Region key. A region assumes that it may if it has evidence, such as an
+            unfinished restore. It also does after each leader election or loss of contact with a linked region, until
+            they have compared their keys.
+            """,
         ),
         recorded=("key_id", "encryption_algorithm", "encryption_context"),
         resources=("key_id",),
@@ -73,6 +83,9 @@ DECLARATIONS: Final = (
             "Generates a data key pair, and returns the private key in plaintext and encrypted.",
             KeyStates.ENABLED,
             KeyUnavailableException,
+            notes="""
+            The public key is SubjectPublicKeyInfo, and the private key PKCS #8, both in DER.
+            """,
         ),
         recorded=("key_id", "key_pair_spec", "encryption_context"),
         resources=("key_id",),

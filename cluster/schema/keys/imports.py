@@ -149,6 +149,22 @@ DECLARATIONS: Final = (
             "Imports new key material into a key with origin EXTERNAL, or reimports material that it has had.",
             KeyStates.NOT_PENDING,
             DependencyTimeoutException,
+            notes="""
+            A symmetric key's material has 32 bytes. An HMAC key's is at least as long as the hash, and at most 128
+            bytes. An RSA key's public exponent must be at least 65,537 and at most 33 bits long, and its primes must be
+            of equal size and not close together.
+
+            Wrap the material with `RSA_AES_KEY_WRAP_SHA_256`, as `keycluster key import` does, or
+            `RSA_AES_KEY_WRAP_SHA_1`. Except for RSA keys, `RSAES_OAEP_SHA_256` and `RSAES_OAEP_SHA_1` work too, but
+            P-521 then needs a wrapping key larger than `RSA_2048`. PKCS #1 v1.5 is rejected.
+
+            Each material of a symmetric key has its own description and expiry, of at most 365 days. The key's
+            `ValidTo` is the earliest, not counting pending material. At most one material is `PENDING_ROTATION`, and
+            the key stays usable without it. A multi-Region key's new material is
+            `PENDING_MULTI_REGION_IMPORT_AND_ROTATION` until every replica has it. Deleting pending material at the
+            primary deletes it at the replicas too. Any other deletion, and each description and expiry, affect only one
+            region.
+            """,
         ),
         sent_by=SentBy.ACCOUNT,
         grows=True,

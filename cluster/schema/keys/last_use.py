@@ -71,6 +71,16 @@ DECLARATIONS: Final = (
             "Returns the time, operation and event id of a key's last use. It can be about an hour behind.",
             KeyStates.ANY,
             DependencyTimeoutException,
+            notes="""
+            The node that you ask knows of its own calls immediately. It learns of a call at another node within a
+            minute if the key had been unused for an hour, and otherwise within about an hour (`audit.digest_seconds`).
+            In `keycluster dev` these delays are a second and a minute. A killed node's unreported uses appear only in
+            the audit trail. `TrackingStartDate` is the key's creation time.
+
+            GetAccessKeyLastUsed and GetRole's `RoleLastUsed` have the same delays. They count every authenticated
+            request with the access key or the role's sessions, allowed or not. Assuming a role doesn't count as its
+            use.
+            """,
         ),
         recorded=("key_id",),
         resources=("key_id",),

@@ -89,6 +89,10 @@ DECLARATIONS: Final = (
             "Creates a KMS key. On return, every node has it. With origin EXTERNAL, it needs imported material.",
             None,
             DependencyTimeoutException,
+            notes="""
+            Generating an RSA key takes up to a second of CPU time, and a node generates one account's keys one at a
+            time. To create many concurrently, raise the client's timeout.
+            """,
         ),
         sent_by=SentBy.ACCOUNT,
         grows=True,

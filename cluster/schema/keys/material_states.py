@@ -1,4 +1,4 @@
-"""The commands and operations that disable and enable one material of a key (docs/keys/retire-material.md).
+"""The commands and operations that disable and enable one material of a key (docs/keys/life-cycle.md).
 
 They have the actions of DisableKey and EnableKey, so that existing Deny statements cover them. Every key state allows
 them: a key that is disabled, or waits for an import, must be able to come back without its stolen material.
@@ -49,6 +49,11 @@ DECLARATIONS: Final = (
             KeyStates.ANY,
             DependencyTimeoutException,
             action="kms:DisableKey",
+            notes="""
+            It needs `kms:DisableKey`, and EnableKeyMaterial needs `kms:EnableKey`. Without `accept_recent_use`, it
+            refuses a material that was used in the last seven days, or whose uses weren't tracked for all of those
+            days. The replay after a restore repeats it.
+            """,
         ),
         sent_by=SentBy.ACCOUNT,
         grows=False,  # A revocation always has room. The list is bounded instead.
@@ -86,6 +91,13 @@ DECLARATIONS: Final = (
             KeyStates.ANY,
             DependencyTimeoutException,
             action="kms:ListKeyRotations",
+            notes="""
+            Last uses have the delays of [GetKeyLastUsage](#getkeylastusage). A ReEncrypt counts for both of its
+            materials, and a dry run for none. If the response has `UntrackedUntil`, uses before that time may be
+            missing, because the region was upgraded to version 8 or restored then, or the key got material by a
+            take-back. For a key in a custom key store, it lists the first and the current material, and those that were
+            used or disabled.
+            """,
         ),
         recorded=("key_id",),
         resources=("key_id",),

@@ -15,6 +15,11 @@ DECLARATIONS: Final = (
             unavailable=DependencyTimeoutException,
             action="kms:ListKeys",
             hides_its_time=True,
+            notes="""
+            It needs `kms:ListKeys`. It shows and matches aliases only with `kms:ListAliases`, a key's metadata only
+            with `kms:DescribeKey` on that key, and its tags only with `kms:ListResourceTags`. So a filter skips the
+            keys whose details the caller may not read. Each page has one audit record.
+            """,
         ),
         recorded=(
             "text",

@@ -307,6 +307,20 @@ DECLARATIONS: Final = (
             custody=True,
             scopes=(),
             shown=(),
+            notes="""
+            The audit trail records `ActivateRegionLink` when a link becomes active, and `UpdateLinkedRegion` when the
+            other region changes its accounts or addresses, or confirms the link after a restore. Each connection from a
+            linked region is a `LogIn` event with the user agent `keycluster-link/REGION`. Single messages have no
+            records. If they change a key, a service event follows about 30 s later, whose `serviceEventDetails` name
+            the linked region and the primary's region:
+
+            - `CreateKey`, `UpdatePrimaryRegion`: a replica was created, or became the primary. The record has the
+              call's `requestID`, and its caller as `callerArn`.
+            - `DropReplica`, `ReadmitReplica`: another region has dropped or readmitted those in `replicaRegion`.
+            - `RotateKey`: new material has arrived.
+            - `SynchronizeMultiRegionKey`: the shared state has changed in another way. If a region has refused a call,
+              `refusal` says why.
+            """,
         ),
         sent_by=SentBy.OPERATOR,
         grows=True,
@@ -330,6 +344,11 @@ DECLARATIONS: Final = (
             custody=True,
             scopes=(Scope.DAILY,),  # `apply` lets it only remove accounts.
             shown=(),
+            notes="""
+            An account can replicate keys only while both regions list it. A region has up to 64 links, each with up to
+            1,000 accounts and 32 fixed addresses. Each server process accepts eight connections from a linked region,
+            and closes the oldest if a ninth arrives.
+            """,
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,

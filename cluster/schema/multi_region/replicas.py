@@ -84,6 +84,25 @@ DECLARATIONS: Final = (
             "Creates a replica of a primary key in a linked region. It may return before the replica is ready.",
             KeyStates.ENABLED,
             KMSInternalException,
+            notes="""
+            It needs `kms:ReplicateKey` on the primary. The caller's identity policies must also allow `kms:CreateKey`,
+            and `kms:TagResource` for tags, with the replica's region as `aws:RequestedRegion`. Policies can test
+            `kms:MultiRegion`, `kms:MultiRegionKeyType`, `kms:ReplicaRegion` and `kms:PrimaryRegion`.
+
+            The destination region checks that its link lists the account, that the account isn't suspended and its
+            quota allows another key, and that the key id is free. Its guardrail decides too, and so do the policies of
+            the account's role `replicas-from-REGION`, if that exists. That role's trust policy isn't used. The users
+            and roles in the replica's policy must exist there. Unless you bypass the lockout check, the policy must let
+            the account's root, or one of the first 16 users and roles that it names, call PutKeyPolicy.
+
+            The call waits up to 3 s, so it normally returns an `Enabled` replica or the region's refusal. If the region
+            is unreachable, the call succeeds, and the replica is created later. If the region refuses it then, the
+            replica disappears from the primary's `ReplicaKeys`, and the audit trail has the reason. A replica is
+            `Creating` until it has all of the key's materials, or `PendingImport` if those are imported.
+
+            A dropped replica that still exists is readmitted unchanged, if it is enabled and already has the requested
+            policy, description and tags. Each replica counts towards its own region's quota and bill.
+            """,
         ),
         sent_by=SentBy.ACCOUNT,
         grows=True,
@@ -107,6 +126,16 @@ DECLARATIONS: Final = (
             "Hands a primary key's role to one of its replicas. It may return before that replica has taken over.",
             KeyStates.ENABLED,
             KMSInternalException,
+            notes="""
+            Call it in the current primary's region. It waits up to 3 s for the replica's region. The replica accepts
+            only if it is enabled, and its region is linked to the regions of all other replicas. Its key policy can
+            refuse, by denying `kms:UpdatePrimaryRegion` to the account's root. So can that region's guardrail, or a
+            suspension there. After a refusal, the old primary keeps its role.
+
+            While the primary moves, both keys are `Updating`, for a minute at most, and can be used. If the link fails
+            during the move, there is no primary until it works again. The call is refused until every related key knows
+            of the chosen replica, and any previous move is complete.
+            """,
         ),
         sent_by=SentBy.ACCOUNT,
         grows=False,
@@ -145,6 +174,15 @@ DECLARATIONS: Final = (
             custody=False,
             scopes=(),
             shown=("KeyId", "DropId"),
+            notes="""
+            Dropping the last replica of a primary in `PendingReplicaDeletion` starts its waiting period, which would
+            let one operator destroy the key's last copy. So it doesn't if the region has a quorum of officers, if the
+            operator has the scope `daily`, or if a restore isn't confirmed yet. To delete the key, its owner must then
+            cancel the deletion and schedule it again.
+
+            While a restored region's links are held, a drop also covers replicas that its primaries don't know of, and
+            also works on a key that is a replica there.
+            """,
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,

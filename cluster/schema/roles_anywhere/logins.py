@@ -38,7 +38,23 @@ def _details(body: CreateSession) -> dict[str, Any]:
 DECLARATIONS: Final = (
     write(
         CreateSession,
-        iam_operation(CREATE_SESSION, "Assumes a role with a certificate, for machines that have no access key."),
+        iam_operation(
+            CREATE_SESSION,
+            "Assumes a role with a certificate, for machines that have no access key.",
+            notes="""
+            Machines and CAs need X.509 version 3, and RSA keys of 2,048 to 8,192 bits or P-256, P-384 or P-521 keys. If
+            a machine's certificate limits its key's usage, it must allow `digitalSignature` and `clientAuth`.
+
+            Trust policies and key policies can test a certificate's names as `aws:PrincipalTag/` followed by
+            `x509Subject/CN`, `x509Subject/O` or another attribute, `x509Issuer/CN` and so on, `x509SAN/URI` for the
+            first URI, or `x509SAN/DNS` for the first DNS name. Names are case-sensitive. The values of a repeated
+            attribute are joined with `:`, in the certificate's order. A trust policy must name the anchor's ARN in a
+            condition on `aws:SourceArn`.
+
+            A refused login's audit record has the type `CertificateUser`, with the certificate's name and serial
+            number. Anybody can provoke such records, so a flood of them is only counted.
+            """,
+        ),
         sent_by=SentBy.TOKEN,
         grows=True,
         cost=lambda body: Footprint(assumed_role=body.role_arn),

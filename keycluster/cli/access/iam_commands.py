@@ -43,9 +43,13 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     _add_access_keys(_group(group, "access-key", "manage a user's access keys (at most two)"))
     _add_sessions(_group(group, "session", "list and revoke temporary credentials"))
     iam_issuers.add_commands(_group(group, "issuer", "manage the issuers of identity tokens (operators only)"))
-    iam_providers.add_commands(_group(group, "oidc-provider", "manage the audiences that the account accepts"))
+    iam_providers.add_commands(
+        _group(group, "oidc-provider", "manage the audiences that the account accepts in identity tokens")
+    )
     iam_certificates.add_anchors(_group(group, "trust-anchor", "manage the CAs whose certificates may log in"))
-    iam_certificates.add_profiles(_group(group, "certificate-profile", "manage the lists of roles for certificates"))
+    iam_certificates.add_profiles(
+        _group(group, "certificate-profile", "manage the profiles, which list the roles that certificates may assume")
+    )
     iam_crl_import.add_to(crls := _group(group, "crl", "manage certificate revocation lists"))
     iam_certificates.add_crls(crls)
     region_command(group, "whoami", "show the caller's ARN", iam_credentials.whoami)

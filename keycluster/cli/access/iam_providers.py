@@ -45,7 +45,12 @@ def add_commands(providers: argparse._SubParsersAction[argparse.ArgumentParser])
     parser.add_argument("tags", nargs="+", metavar="KEY=VALUE", help="the tags to set")
     parser = command("untag", "remove tags from a provider", untag)
     parser.add_argument("tag_keys", nargs="+", metavar="TAG", help="the keys of the tags to remove")
-    command("delete", "delete a provider, so that the account rejects the issuer's tokens", delete, destructive=True)
+    command(
+        "delete",
+        "delete a provider, so that the account rejects the issuer's identity tokens",
+        delete,
+        destructive=True,
+    )
 
 
 def create(options: argparse.Namespace, output: Output) -> None:

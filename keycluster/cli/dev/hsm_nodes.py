@@ -6,6 +6,11 @@
     DIR/hsm/NODE/               node.toml, seal.key, data/, node.log, and softhsm/ if the cluster has SoftHSM2 tokens
 
 Each HSM node is a separate process, even if the region's only KMS node runs inside `dev`.
+
+The nodes use the software token, but a directory that already has SoftHSM2 tokens keeps them. The endpoints file's
+object `hsm` has `nodes` (`id`, `az`, `pid`, `token`), `cluster_id`, `custom_key_store_id` (null once the store is
+deleted), `trust_anchor_file` (in the tenant directory), `officer_password_file`, and `kmip` (`addresses`, `ca_file`,
+`cert_file`, `key_file`).
 """
 
 from collections.abc import Iterator, Sequence

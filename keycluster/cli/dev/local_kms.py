@@ -1,6 +1,10 @@
 """Reads the YAML seed files of nsmithuk/local-kms (docs/start/testing.md, "Seed files of local-kms").
 
 local-kms ignores unknown fields, repeated entries and aliases without a key. So these are warnings here, not errors.
+
+KeyId, Description, KeyUsage, Aliases, PrivateKeyPem and up to 26 BackingKeys are kept. The last of those encrypts, and
+each but the first counts as an on-demand rotation. With `Origin: EXTERNAL` the material is imported, or the key is
+PendingImport if it has none. NextKeyRotation enables rotation every 365 days, and its date is ignored.
 """
 
 from dataclasses import dataclass, field

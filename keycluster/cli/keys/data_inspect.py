@@ -26,7 +26,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "inspect",
         help=help_text,
         description=f"{help_text}. It reads only headers, decrypts nothing and needs no region. The material of a key "
-        "in a custom key store is unknown. See docs/keys/retire-material.md.",
+        "in a custom key store is unknown. See docs/keys/life-cycle.md.",
         examples=["secret.b64 dump.sql.enc"],
     )
     parser.add_argument(

@@ -45,8 +45,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--principal",
         metavar="TEXT",
-        help="show only this principal: a part of an ARN, a group, an access key id, an account number, or "
-        "web-identity/SUBJECT",
+        help="show only this principal: a part of an ARN, group/NAME, an access key id, a unique id, an account "
+        "number, or web-identity/SUBJECT. An unknown name is an error",
     )
     parser.add_argument("--all", action="store_true", help="also show what is denied, and why")
 

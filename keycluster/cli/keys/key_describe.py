@@ -1,6 +1,9 @@
 """`keycluster key describe`: a key's metadata, aliases, tags, rotation, materials, grants and last use.
 
 Each part is a request with its own permission. A part that the caller may not see is marked, and the rest is shown.
+
+The requests are DescribeKey, ListAliases, ListResourceTags, GetKeyRotationStatus, ListGrants (without --json, only the
+first page) and GetKeyLastUsage.
 """
 
 import argparse

@@ -33,14 +33,16 @@ def add_to(key_commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         description="Wraps a secret or a private key on this machine, and imports it into a key that was created "
         "with --origin external. The key is permanently bound to this material. Keep a copy: if the material expires "
         "or is deleted, the key works again only once the same material is imported. To rotate a symmetric key, "
-        "import more material with --new, and run `keycluster key rotate`.",
+        "import more material with --new, and run `keycluster key rotate`. It needs kms:DescribeKey, "
+        "kms:GetParametersForImport and kms:ImportKeyMaterial.",
     )
     parser.add_argument("key", metavar="KEY", help=KEY_HELP)
     parser.add_argument(
         "file",
         type=Path,
         metavar="FILE",
-        help="the key material: a secret's bytes, or a private key as PEM, DER or a raw elliptic-curve secret",
+        help="the key material: a secret's bytes, or an unencrypted private key in PEM, DER or OpenSSH's format, or as "
+        "a raw scalar or Ed25519 seed",
     )
     parser.add_argument(
         "--encoding",
@@ -146,6 +148,6 @@ def _delete_material(options: argparse.Namespace, output: Output) -> None:
         options, lambda client, key: client.delete_imported_key_material(key_id=key, key_material_id=options.material)
     )
     if options.material is None:
-        output.result(answer, lines=[f"{name} has no material until the same is imported again"])
+        output.result(answer, lines=[f"{name} is unusable until you import the same material again"])
     else:
         output.result(answer, lines=[f"material {options.material} of {name} is deleted"])

@@ -1,4 +1,8 @@
-"""`keycluster key list --all-accounts` and `--csv`: the inventory of keys, printed while it is read."""
+"""`keycluster key list --all-accounts` and `--csv`: the inventory of keys, printed while it is read.
+
+It covers suspended and closing accounts too, in the order of account and key id, and each account's trail shows the
+read. --csv and --json add the ARN, aliases, usage, manager and the date of the current material.
+"""
 
 import argparse
 import json

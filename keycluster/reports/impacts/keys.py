@@ -78,7 +78,7 @@ async def schedule_deletion(client: RegionOperations, key: str, days: int) -> Im
         target=f"key {key}",
         effect=f"The key stops working immediately. It is destroyed {when}. {_LOSSES.get(usage, _CIPHERTEXTS_LOST)}",
         last_use=await last_use.of_key(client, key),
-        undo=f"{undo}." if is_known else f"{undo}, with `keycluster key cancel-deletion`. The key then stays off.",
+        undo=f"{undo}." if is_known else f"{undo}, with `keycluster key cancel-deletion`. The key then stays disabled.",
         undo_command=command("key cancel-deletion", key, enable=state == "Enabled") if is_known else "",
         risks=_unaffected_regions(metadata),
         state=state,
@@ -194,6 +194,11 @@ def _denied_callers(calls: RecentCalls, *, old_arn: str | None) -> Iterator[str]
     """Yields a warning for each caller that the move of an alias cuts off, and one if calls weren't checked.
 
     They have no counts or times, because the console asks for another confirmation whenever the warnings change.
+
+    The callers are the old key's of the last 30 days. One also counts if it could no longer decrypt old data, because
+    its policy tests `kms:ResourceAliases`. Another account's policies can't be read, so its callers always might be
+    denied. So might callers whose conditions compare the key's tags with the request or the caller, unless both keys
+    have the same tags.
     """
     if calls.unavailable is not None:
         yield f"Callers' permissions on the new key weren't checked: {calls.unavailable.rstrip('.')}."

@@ -21,20 +21,21 @@ class Cause(Enum):
 
     DROPPED = (
         "{region} doesn't list this region, and sends it no new material. An operator there can run `keycluster key "
-        "readmit-replica {here} --key KEY`. Or delete the key here, or continue alone: promote it, and drop the others"
+        "readmit-replica {here} --key KEY`. Or delete the key here, or make it independent with `keycluster key "
+        "promote` and `key drop-replica`"
     )
     UNLISTED = (
         "{region} has a related key, but isn't listed here. Run `keycluster key readmit-replica {region} --key KEY` if "
         "it should get new material, or else `keycluster key drop-replica {region} --key KEY`"
     )
     DISPUTED = (
-        "another member lists {region}, which may have been dropped. This key may be out of date until you run "
-        "`keycluster key drop-replica {region} --key KEY` here, or `keycluster key readmit-replica {region} --key KEY` "
-        "in a region that is linked to it"
+        "another region still shares the key with {region}, which may have been dropped. This key may be out of date "
+        "until you run `keycluster key drop-replica {region} --key KEY` here, or `keycluster key readmit-replica "
+        "{region} --key KEY` in a region that is linked to it"
     )
     OUTRANKED = (
-        "{region} has a later configuration that this key couldn't adopt, so the key can't be rotated or replicated "
-        "until it hears from that region. If it is lost, run `keycluster key drop-replica {region} --key KEY`"
+        "{region} has newer settings that this key couldn't adopt, so the key can't be rotated or replicated until "
+        "that region is reachable. If it is lost, run `keycluster key drop-replica {region} --key KEY`"
     )
     NO_PRIMARY = (
         "the primary in {region} is gone or dropped. Run `keycluster key promote` in one region, or delete a replica "
@@ -62,8 +63,8 @@ class Cause(Enum):
     )
     ROTATION_UNDONE = "after a change of primary, the key encrypts with material that isn't its newest. Rotate it"
     EXPOSED = (
-        "another member went on sharing material with {region}, which is dropped, so that region may have the current "
-        "material. Rotate the key at its primary"
+        "another region went on sharing material with {region}, which is dropped, so {region} may have the current "
+        "material. Rotate the key at its primary, once that knows of the drop"
     )
     ROTATION_STALLED = "a restore has interrupted a rotation. Run `keycluster key promote` to finish it"
     DELETION_HELD = (
