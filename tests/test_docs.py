@@ -109,7 +109,7 @@ def anchors(page: str) -> set[str]:
 def test_commands_in_tables_exist() -> None:
     """Where pages leave out `keycluster`: docs/access/."""
     page = "".join(path.read_text() for path in (ROOT / "docs/access").glob("*.md"))
-    named = {tuple(words.split()) for words in re.findall(r"[|,] `((?:iam|key|grant)(?: [a-z][a-z-]*)+)", page)}
+    named = {tuple(words.split()) for words in re.findall(r"`((?:iam|key|grant)(?: [a-z][a-z-]*)+)", page)}
     assert len(named) > 10
     for words in named:
         parser = build_parser()

@@ -1,30 +1,26 @@
-"""docs/access/policies.md runs as printed, on a real region and with a test issuer in place of Kubernetes."""
+"""The guides in docs/access/ run as printed, on a real region and with a test issuer in place of Kubernetes."""
 
 import json
-import re
+import subprocess
+import sys
 import time
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 import yaml
 
 from keycluster.cluster.types import ClusterTime
-from tests.support.examples.pages import ROOT, beside_region, run_page
+from tests.support.examples.pages import ROOT, beside_region, run_commands, run_page
+from tests.support.region.callers import Callers
 from tests.support.region.dev_region import dev_region
+from tests.support.shown_output import check_shown_output
+from tests.support.site.page import blocks
 from tests.support.token_issuer import TokenIssuer, key_set
-
-
-@pytest.fixture
-def first_steps(tmp_path: Path) -> Iterator[Path]:
-    with dev_region(tmp_path / "region", "--nodes", "1") as region:
-        yield beside_region(region.endpoints_file, tmp_path)
-
 
 KUBECTL = """\
 #!/bin/sh
 case "$*" in
     "get --raw /openid/v1/jwks") cat keys.json ;;
+    *"create serviceaccount api") ;;
     *"create configmap keycluster-ca --from-file=ca.pem="*) test -s "${6#*ca.pem=}" ;;
     *"apply --filename api.yaml") test -s api.yaml ;;
     *"create token api --audience sts.amazonaws.com") cat token ;;
@@ -34,22 +30,55 @@ esac
 """A fake kubectl, in place of a Kubernetes cluster."""
 
 
-def test_access_runs_from_top_to_bottom(first_steps: Path) -> None:
-    """Covers a user with two permissions, a pod with a role, and a denial. The program has only the pod's access."""
+@pytest.fixture
+def region(tmp_path, monkeypatch):
+    with dev_region(tmp_path / "region", "--nodes", "1") as region:
+        beside_region(region.endpoints_file, tmp_path)
+        monkeypatch.setenv("KEYCLUSTER_ENDPOINTS", str(region.endpoints_file))
+        yield region
+
+
+def test_policies_and_the_reports_on_them_run_from_top_to_bottom(region, tmp_path):
+    run_page("docs/access/policies.md", tmp_path, programs_in=Callers(region).root.variables)
+    page = (ROOT / "docs/access/review.md").read_text()
+    commands = blocks("sh", page)
+    del commands["Trusted outsiders, and all accounts"]  # It needs other accounts.
+    assert "user/shop" in run_commands(page, [block for found in commands.values() for block in found], tmp_path)
+
+
+def test_a_pod_may_use_one_key(region, tmp_path):
+    """The program has only the pod's variables. tests/integrations/ registers a real cluster by discovery."""
+    page = (ROOT / "docs/access/pods-and-ci.md").read_text()
+    commands = blocks("sh", page)
+    [pod], [program] = (blocks(language, page)["3. Start the pod"] for language in ("yaml", "python"))
     issuer = TokenIssuer("RS256")
-    (first_steps / "kubectl").write_text(KUBECTL)
-    (first_steps / "kubectl").chmod(0o700)
-    (first_steps / "keys.json").write_bytes(key_set(issuer))
-    (first_steps / "token").write_text(issuer.token(issuer.claims(ClusterTime(time.time_ns()))))
-    [pod] = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/access/policies.md").read_text(), re.DOTALL)
-    (first_steps / "api.yaml").write_text(pod)
+    (tmp_path / "kubectl").write_text(KUBECTL)
+    (tmp_path / "kubectl").chmod(0o700)
+    (tmp_path / "keys.json").write_bytes(key_set(issuer))
+    (tmp_path / "token").write_text(issuer.token(issuer.claims(ClusterTime(time.time_ns()))))
+    (tmp_path / "api.yaml").write_text(pod)
+    (tmp_path / "region.ca.pem").symlink_to("my-region/ca.pem")
+    steps = (
+        "Keep an issuer's keys current",  # With static keys, in place of step 1.
+        "2. Create a role that may use the key",
+        "3. Start the pod",
+        "With Keycluster's own client",
+        "Why a login was refused",
+        "Accept other audiences in one account",
+    )
+    run_commands(page, [block for step in steps for block in commands[step]], tmp_path)
+    assert json.loads((tmp_path / "pod.json").read_text())["ca_file"] == "pod.ca.pem"
+
     given = {variable["name"]: variable["value"] for variable in yaml.safe_load(pod)["spec"]["containers"][0]["env"]}
-    region = json.loads((first_steps / "my-region/endpoints.json").read_text())["regions"][given["AWS_REGION"]]
+    address = region.read()["regions"][given["AWS_REGION"]]["nodes"][0]["aws"]
     here = {
-        **{name: region["nodes"][0]["aws"] for name in given if name.startswith("AWS_ENDPOINT_URL")},
-        "AWS_WEB_IDENTITY_TOKEN_FILE": str(first_steps / "token"),
-        "AWS_CA_BUNDLE": str(first_steps / "my-region/ca.pem"),
+        **{name: address for name in given if name.startswith("AWS_ENDPOINT_URL")},
+        "AWS_WEB_IDENTITY_TOKEN_FILE": str(tmp_path / "token"),
+        "AWS_CA_BUNDLE": str(tmp_path / "region.ca.pem"),
     }
     assert here.keys() < given.keys()
-    at_home = {"HOME": str(first_steps), "AWS_EC2_METADATA_DISABLED": "true"}  # This home directory has no AWS files.
-    run_page("docs/access/policies.md", first_steps, programs_in={**given, **here, **at_home})
+    at_home = {"HOME": str(tmp_path), "AWS_EC2_METADATA_DISABLED": "true"}  # This home directory has no AWS files.
+    printed = subprocess.check_output(
+        [sys.executable, "-c", program], env=given | here | at_home, text=True, timeout=60
+    )
+    check_shown_output(page, program, printed)

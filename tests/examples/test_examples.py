@@ -95,11 +95,10 @@ def test_tutorial_runs_from_top_to_bottom(first_steps: Path) -> None:
 
 
 def test_usage_runs_from_top_to_bottom(first_steps: Path) -> None:
-    """Covers the CLI, files, `KeyClient`, boto3 and the AWS CLI."""
+    """Covers the CLI, files, boto3 and the AWS CLI."""
     printed = run_page("docs/start/usage.md", first_steps)
     assert "hello\n" in printed
     assert "big.iso.enc → back.iso" in printed
-    assert "b'database password'\ndisabled everywhere\n" in printed
     assert "b'from boto3'" in printed
 
 
@@ -154,8 +153,8 @@ def test_the_column_guide_runs_and_its_job_resumes(first_steps: Path, monkeypatc
     names["engine"].dispose()
 
 
-def test_old_material_is_retired_as_the_guide_says(first_steps: Path) -> None:
-    page = (ROOT / "docs/keys/retire-material.md").read_text()
+def test_a_key_lives_its_life_as_the_guide_says(first_steps: Path) -> None:
+    page = (ROOT / "docs/keys/life-cycle.md").read_text()
     printed = run_commands(page, re.findall(r"```sh\n(.*?)```", page, re.DOTALL), first_steps)
     assert printed.count("\nentry.b64  ") == printed.count("\nentry.enc  ") == 1
     assert "add --accept-risk recent-use" in printed

@@ -304,4 +304,4 @@ def test_a_downgraded_node_is_not_to_be_restarted(installed, advice):
 
 def test_a_void_restriction_leads_to_the_page_on_policies():
     [advice] = [check.subjects["policy"] for check in CHECKS if "policy" in check.subjects]
-    assert advice.page == "access/policies.md#restrictions-that-can-never-apply"
+    assert advice.page == "reference/policies.md#restrictions-that-can-never-apply"

@@ -1,4 +1,4 @@
-"""A real kube-apiserver as an issuer: the commands of identity-providers.md, and a rotation of its signing key."""
+"""A real kube-apiserver as an issuer: the commands of pods-and-ci.md, and a rotation of its signing key."""
 
 import re
 import time
@@ -16,7 +16,7 @@ ROLE = "arn:aws:iam::123456789012:role/api"
 
 
 def test_new_signing_key_works_without_an_operator(tmp_path):
-    section = (TESTS.parent / "docs/access/identity-providers.md").read_text().split("\n## Kubernetes\n")[1]
+    section = (TESTS.parent / "docs/access/pods-and-ci.md").read_text().split("\n## 1. Register the cluster\n")[1]
     account, register = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[:2]
     with (
         control_plane(tmp_path / "cluster", {"service-account-issuer": ISSUER}) as plane,

@@ -42,7 +42,7 @@ def test_each_shared_issuer_needs_its_claim_and_the_errors_example_is_accepted(l
             key = claim.key.replace("oidc", issuer)
             assert not problem(trusting({"StringLike": {key: claim.example}}, issuer))
             assert OPEN in problem(trusting({"StringLike": {key: claim.example[:5] + "*"}}, issuer))
-    assert listed.partition("/")[0] in (TESTS.parent / "docs/access/identity-providers.md").read_text()
+    assert listed.partition("/")[0] in (TESTS.parent / "docs/reference/policies.md").read_text()
 
 
 def test_an_owners_id_alone_is_rejected_as_at_aws_and_the_error_names_both_remedies():

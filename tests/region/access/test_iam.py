@@ -69,8 +69,8 @@ def test_every_node_learns_the_last_use_of_an_access_key(region):
 
 def test_the_example_of_the_manual_gives_a_team_its_keys(region):
     callers = Callers(region)
-    [program] = re.findall(
-        r"```python\n(.*?)```", (Path(__file__).parents[3] / "docs/access/identities.md").read_text(), re.DOTALL
+    program, _ = re.findall(
+        r"```python\n(.*?)```", (Path(__file__).parents[3] / "docs/access/policies.md").read_text(), re.DOTALL
     )
     subprocess.run([sys.executable, "-c", program], env=callers.root.variables, check=True, timeout=60)
     created = callers.root.boto3("iam").create_access_key(UserName="alice")["AccessKey"]
