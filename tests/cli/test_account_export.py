@@ -187,7 +187,7 @@ async def test_the_regions_signature_does_not_vouch_for_a_damaged_or_partial_tra
             for digest in digests(scene.region.data(node) / "objects"):
                 if digest.name == digests(tmp_path / "partial")[-1].name:
                     digest.unlink()
-        assert "it was the newest digest" in await scene.export("truncated", status=1)
+        assert "names it as the newest digest" in await scene.export("truncated", status=1)
 
 
 async def test_no_other_customers_files_are_listed(tmp_path, monkeypatch):

@@ -39,7 +39,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     abandon = region_command(
         noun(commands, "account"),
         "abandon-key-store",
-        "give up an erased account's custom key store (operators only)",
+        "abandon an erased account's custom key store (operators only)",
         _abandon,
         description=ABANDON,
         destructive=True,
@@ -68,7 +68,7 @@ def _abandon(options: argparse.Namespace, output: Output) -> None:
 
     account = with_client(options, act)
     lines = [
-        f"gave up key store {options.store}: its HSMs may still have the keys' material",
+        f"abandoned key store {options.store}: its HSMs may still have the keys' material",
         f"once their officer has deleted it, run: keycluster region confirm-wipe key-store:{options.store}",
     ]
     output.result({"Account": account, "CustomKeyStoreId": options.store}, lines=lines)

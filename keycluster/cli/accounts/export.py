@@ -41,7 +41,8 @@ ATTEMPTS: Final = 5
 EXPORT: Final = (
     "Writes a new directory with an account's audit trail and the region's signed statement, which has the trail's "
     "head and the evidence of an erasure. It has nothing of other accounts' trails. Then it checks the directory like "
-    "`account verify-export`. It needs the scope daily or all, and read access to the trail's files."
+    "`account verify-export`. It needs the scope daily or all, and read access to the trail's files. "
+    "If it is killed, it may leave a directory unfinished-export-*, which you can delete."
 )
 VERIFY: Final = (
     "Verifies the output of `account export` offline: the region's signature, every file, and the audit trail. "
@@ -89,7 +90,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         required=True,
         type=Path,
         metavar="FILE",
-        help="the region's key that signs digests, in PEM. Get it by another way than the export",
+        help="the region's key that signs digests, in PEM. Get it separately from the export",
     )
     verify.add_argument("--json", action="store_true", help="print JSON")
     verify.set_defaults(run=_verify, failed=MISTAKEN)

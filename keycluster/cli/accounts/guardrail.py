@@ -23,7 +23,9 @@ RESET: Final = (
 
 
 def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    guardrail = add_group(noun(commands, "account"), "guardrail", "forbid actions in all accounts")
+    guardrail = add_group(
+        noun(commands, "account"), "guardrail", "manage the policy that denies actions in all accounts"
+    )
     region_command(guardrail, "show", "print the region's guardrail (operators only)", _show)
     put = region_command(
         guardrail,

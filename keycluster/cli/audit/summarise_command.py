@@ -14,9 +14,10 @@ lazy from keycluster.trail.reading.sources import ROOT, DirectorySource, Source
 lazy from keycluster.trail.summarising import Summariser, close_past, days_of
 
 DESCRIPTION: Final = (
-    "Builds the summaries that make searches and bills fast, for files from before release 0.6.0, and for days that no "
-    "node has merged. It only adds objects, so it is safe while nodes run, and continues where it was interrupted. "
-    "See docs/reference/audit-summaries.md."
+    "Builds the missing or damaged summaries, which make searches and bills fast. Run it after you copy audit files "
+    "into a store, or daily if the nodes may not list the bucket. It needs s3:PutObject, or in a directory the node's "
+    "user. It only adds objects, so it is safe while nodes run, and continues where it was interrupted. To divide the "
+    "work, give each process its own days."
 )
 
 

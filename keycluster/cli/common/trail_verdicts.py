@@ -46,7 +46,11 @@ def verdict_lines(report: Report, *, is_pinned: bool, is_noted: bool, is_export:
     checked = f"{report.digests:,} digests, {report.logs:,} files, {report.records:,} records"
     yield f"{report.verdict}{findings}; {checked}"
     if report.unsigned:
-        fate = "unchanged since the export, but in no digest" if is_export else "which the next digest will name"
+        fate = (
+            "unchanged since the export, but in no digest"
+            if is_export
+            else "which prove nothing until the next digest lists them"
+        )
         yield f"not signed yet: {len(report.unsigned):,} new files, {fate}"
     for restore in report.restores:
         yield (

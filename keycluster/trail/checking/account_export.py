@@ -102,7 +102,8 @@ def check_export(
     text, signature, sums = map(read, (STATEMENT, SIGNATURE, SUMS))
     statement = _signed_statement(text, signature, keys)
     if statement is None:
-        problem = "isn't signed by this key" if text and signature else f"or {SIGNATURE} is missing: no whole export"
+        absent = f"or {SIGNATURE} is missing, so this isn't a complete export"
+        problem = "isn't signed by this key" if text and signature else absent
         return None, ExportNotes(), Report([Finding(STATEMENT, problem)])
     if hash_of(sums) != statement.files_sha256:
         return statement, ExportNotes(), Report([Finding(SUMS, "is missing, or isn't the list that was signed")])

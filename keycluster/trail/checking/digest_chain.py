@@ -27,8 +27,8 @@ DIGEST: Final = re.compile(
 )
 _LOG_TIME: Final = re.compile(r"_([0-9]{8}T[0-9]{4})Z_")
 NO_SIGNATURE: Final = (
-    "has no signature: release 0.2.0 kept it in the object's metadata alone, which copies lose. "
-    "Check the bucket itself, or give a --head that names this digest"
+    "has no signature: somebody removed it, or this is a copy of a digest that release 0.2.0 signed only in the "
+    "object's metadata. Verify the bucket itself, or give a --head that names this digest"
 )
 
 
@@ -70,7 +70,7 @@ def check_digests(
     chain = DigestChain()
     head = "" if noted is None else name_in_trail(noted.name)
     if head and head not in files:
-        chain.missing.append(Finding(head, "is missing: it was the newest digest when the head was noted"))
+        chain.missing.append(Finding(head, "is missing, although the head names it as the newest digest"))
     followers: dict[str, list[_Follower]] = {}
     breaks: list[str] = []  # Absent or unreadable digests. Each explains one older digest without a successor.
     files.expect(names[::-1])
@@ -106,7 +106,9 @@ def check_digests(
             breaks.append(name)
         elif previous is not None and previous not in files:
             breaks.append(previous)
-            chain.missing.append(Finding(previous, f"is missing: {short(name)} follows on it"))
+            chain.missing.append(
+                Finding(previous, f"is missing, although the next digest, {short(name)}, refers to it")
+            )
     return chain
 
 
@@ -135,10 +137,10 @@ def _link_problem(actual: tuple[str, str | None], followers: Sequence[_Follower]
     """Compares a digest's hash and signature with those in its successors and in the saved `audit head` output. Returns
     the mismatch, or "" if there is none."""
     if noted is not None and (noted.sha256, noted.signature) != actual:
-        return "was signed anew: it isn't the digest that was noted as head"
+        return "was re-signed, and differs from the digest in the head"
     for follower in followers:
         if follower.is_trusted and (follower.sha256, follower.signature) != actual:
-            return f"was signed anew: it isn't the digest that {short(follower.name)} follows on"
+            return f"was re-signed, and differs from the digest that {short(follower.name)} refers to"
     return ""
 
 

@@ -81,7 +81,7 @@ def pieces_in(name: str, content: bytes | Iterable[bytes]) -> tuple[list[ChainSe
             else:
                 pieces.append(ChainSegment(at.incarnation, at.number, at.number, at.previous, link, at.node, name))
     except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
-        raise FileDamaged("has something else than records") from None
+        raise FileDamaged("contains something other than audit records") from None
     return pieces, count
 
 
@@ -109,19 +109,19 @@ def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Itera
         elif piece.last <= before.last:
             # The same file under two names, or delivered to two directories.
             if (piece.first, piece.last, piece.link) != (before.first, before.last, before.link):
-                yield Finding(piece.file, f"{_records(piece.first, piece.last, piece.node)} there twice, and differ")
+                yield Finding(piece.file, f"{_records(piece.first, piece.last, piece.node)} stored in two versions")
             continue
         missing = piece.first - before.last - 1
         if missing > 0:
             problem = f"{_records(before.last + 1, piece.first - 1, piece.node)} missing"
             if piece.previous == before.link:
-                yield Finding(piece.file, f"{problem}, lost before they were delivered")
+                yield Finding(piece.file, f"{problem}, because the node's spool was damaged before delivery")
             elif is_whole or piece.file == before.file:
                 yield Finding(piece.file, problem)
             else:
                 yield Finding(piece.file, problem + MAY_BE_OUTSIDE, is_damage=False, is_gap=True)
         elif piece.previous != before.link:
-            yield Finding(piece.file, f"record {piece.first} of {piece.node} doesn't follow on the one before it")
+            yield Finding(piece.file, f"record {piece.first} of {piece.node} doesn't have the previous record's hash")
         before = piece
 
 

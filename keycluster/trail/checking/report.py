@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, override
 
-MAY_BE_OUTSIDE: Final = "; files before the checked period may explain this"
+MAY_BE_OUTSIDE: Final = "; files before the checked period may explain this, so verify a longer period"
 """Appended to a finding that a check of a longer period might not make."""
 
 

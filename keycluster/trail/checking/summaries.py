@@ -2,6 +2,9 @@
 
 A section that is unreadable or has the wrong checksum is no finding, because readers don't use it. They may use any
 other, whatever the state of the summary's other sections, so each is compared by itself.
+
+Each summary that covers a file of the verified period is rebuilt. If the period has only part of a day, the file
+summaries of the rest are trusted.
 """
 
 import math
@@ -34,8 +37,14 @@ from keycluster.trail.reading.summaries import (
 )
 from keycluster.trail.summarising import Silent, merged
 
-CONTRADICTS: Final = "contradicts the records that it summarises: use --no-summaries until it is deleted"
-MISLISTS: Final = "names other log files than its day has: use --no-summaries until it is deleted"
+CONTRADICTS: Final = (
+    "contradicts the records that it summarises, so the summary was forged, or an unsigned log file was changed: "
+    "use --no-summaries until it is deleted"
+)
+MISLISTS: Final = (
+    "doesn't list the log files that its day has, so files were added or deleted, or the summary was forged: "
+    "use --no-summaries until it is deleted"
+)
 
 
 class SummaryCheck:

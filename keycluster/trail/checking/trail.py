@@ -75,8 +75,10 @@ SIGNED_WITHIN: Final = timedelta(hours=2, minutes=5)
 
 CLOCKS_WITHIN: Final = timedelta(minutes=5)
 """The tolerated lead of the region's clocks over the verifier's."""
-_UNNAMED: Final = "no digest names it"
-_DEAD_END: Final = "no later digest follows on it"
+_ABSENT: Final = "is listed in a signed digest, but missing"
+_UNNAMED: Final = "isn't listed in any digest"
+_ADDED: Final = f"{_UNNAMED}, and no node writes such a file, so somebody added it"
+_DEAD_END: Final = "the digest chain forks here"
 _MISDATED: Final = "it is dated in the future, so a clock is wrong, or somebody added it"
 AFTER_RESTORE: Final = (_UNNAMED, _DEAD_END)
 """Prefixes of the findings that a restore causes until it is confirmed."""
@@ -150,7 +152,7 @@ def check_trail(
     for chain in chains:
         check.judge_chain(chain, times, now, reached)
     check.finish()
-    check.report.findings += (Finding(name, _UNNAMED) for name in strays)
+    check.report.findings += (Finding(name, _ADDED) for name in strays)
     return check.report
 
 
@@ -223,7 +225,7 @@ class _Check:
         trusted = digests.trusted.values()
         self.report.fingerprints.update(digest.digest_public_key_fingerprint for digest in trusted)
         named = {name_in_trail(log.s3_object): log.hash_value for digest in trusted for log in digest.log_files}
-        absent = (Finding(name, "is missing: a digest names it") for name in sorted(named) if name not in self._files)
+        absent = (Finding(name, _ABSENT) for name in sorted(named) if name not in self._files)
         self.report.findings += self._unexcused(chain, absent)
         self._read_logs(chain, named, summaries)
 
@@ -314,7 +316,7 @@ class _Check:
         incidents = self.incidents[chain.region]
         for name, restored in _forks(chain, incidents, now):
             if restored is None:
-                self._find(name, _DEAD_END)
+                self._find(name, f"{_DEAD_END}, and no restore explains it")
             elif incidents.is_confirmed(restored):
                 self._restore(chain.region, restored).forks.append(name)
             else:
@@ -348,16 +350,19 @@ class _Check:
             for name in names:
                 self._tell_overdue(name, chain.unnamed[name])
         elif names:
-            others = f", nor {len(names) - 1} other files" if len(names) > 1 else ""
+            others = f", and neither are {len(names) - 1} other files" if len(names) > 1 else ""
             is_damage = any(cause.is_damage for cause in causes)
-            self._find(names[0], f"no digest that can be trusted names it{others}", is_damage=is_damage)
+            self._find(names[0], f"is listed in no trustworthy digest{others}", is_damage=is_damage)
 
     def _tell_overdue(self, name: str, node: str | None) -> None:
         if node is None or time_of(name) is None:  # No node writes a file without records or without a date.
-            self._find(name, _UNNAMED)
+            self._find(name, _ADDED)
         else:
             outside = "" if self._since == EARLIEST else MAY_BE_OUTSIDE  # Fast clocks can date a file after its digest.
-            self._find(name, f"{_UNNAMED}: it is late from {node}, or somebody added it{outside}", is_damage=False)
+            cause = (
+                f"somebody added it, or it is late from {node} because of an outage. Verify again an hour after that"
+            )
+            self._find(name, f"{_UNNAMED}: {cause}{outside}", is_damage=False)
 
     def finish(self) -> None:
         """Reports the findings that concern whole regions."""
@@ -373,8 +378,11 @@ class _Check:
                 lost = LostNode(region, node, removed, self._delivered.get((region, node)))
                 self.report.lost.append(lost)
                 after = "" if lost.delivered is None else f" after {lost.delivered:%Y-%m-%d %H:%M}"
-                problem = f"gap: {node} was removed at {removed:%Y-%m-%d %H:%M} without draining its spool"
-                self._find(file, f"{problem}: any records that it made{after} are lost", is_damage=False)
+                problem = (
+                    f"gap: {node} was removed at {removed:%Y-%m-%d %H:%M} without a final delivery, so any records "
+                    f"that it made{after} are lost. Verify the rest of the trail from a later day"
+                )
+                self._find(file, problem, is_damage=False)
             for time in filter(incidents.is_confirmed, incidents.restores):
                 self._restore(region, time)
         self.report.restores = [restore for _, restore in sorted(self._restores.items())]

@@ -110,7 +110,7 @@ def verification_report(
     findings = [] if since == asked_since else [_unverified(asked_since, since)]
     findings += (one for one in report.findings if one.file.startswith((digests, logs, f"{SUMMARIES}{account}/")))
     findings += (
-        Finding("", f"gap: {lost.node} was removed at {lost.removed:%Y-%m-%d %H:%M} without draining its spool", False)
+        Finding("", f"gap: {lost.node} was removed at {lost.removed:%Y-%m-%d %H:%M} without a final delivery", False)
         for lost in report.lost
     )
     checked = [name for name in files.names if name.endswith(".json.gz") and not is_before(name, since)]

@@ -70,7 +70,10 @@ def former_store(node: str, last: int) -> Gap:
 
 
 def absent_node(node: str, admitted: int, removed: int | None) -> Gap:
-    text = f"Calls at node {node} are missing: it delivered its audit files to a directory that wasn't read."
+    text = (
+        f"Calls at node {node} are missing: it delivered its audit files to a directory that wasn't read. Read the "
+        "directories of all nodes, including removed ones."
+    )
     return Gap(admitted, TIME_MAX if removed is None else removed, text, ABSENT_NODES)
 
 

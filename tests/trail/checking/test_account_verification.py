@@ -73,7 +73,7 @@ def test_digests_of_a_key_that_is_newer_than_the_request_are_not_checked(made, c
     assert (report.digests, report.fingerprint) == (0, None)
     # This trail's files are old enough to need a digest. Those of a region without a key are not.
     assert {finding.problem for finding in report.findings} == {
-        f"{late_from('n1')}; files before the checked period may explain this"
+        f"{late_from('n1')}; files before the checked period may explain this, so verify a longer period"
     }
 
 

@@ -10,6 +10,7 @@ from keycluster.cluster.types import SECOND
 from keycluster.node.kms.audit.digests.signing_key import to_pem
 from keycluster.trail.checking.digest_files import load_public_keys
 from keycluster.trail.checking.files import TrailFiles
+from keycluster.trail.checking.report import MAY_BE_OUTSIDE
 from keycluster.trail.checking.trail import check_trail
 from keycluster.trail.reading.sources import DirectorySource
 from tests.support.node.kms.audit.digests.signed_region import HOUR_S
@@ -119,7 +120,7 @@ async def test_a_record_dated_long_before_the_period_breaks_nothing(trail, monke
     monkeypatch.setattr("keycluster.trail.checking.trail.EARLIER_FILES", 0)
     report = check(trail, since=since)
     assert (report.verdict, check(trail).verdict) == ("incomplete", "sound")
-    assert report.findings[0].problem == "record 2 of n3 is missing; files before the checked period may explain this"
+    assert report.findings[0].problem == f"record 2 of n3 is missing{MAY_BE_OUTSIDE}"
 
 
 async def test_records_without_a_time_close_their_gap(trail):
@@ -137,7 +138,7 @@ async def test_records_without_a_time_close_their_gap(trail):
     ("change", "problem"),
     [
         (lambda records: [records[0], records[2]], "record 2 of n3 is missing"),
-        (lambda records: [{**records[0], "eventName": "Decrypt"}, *records[1:]], "record 2 of n3 doesn't follow on"),
+        (lambda records: [{**records[0], "eventName": "Decrypt"}, *records[1:]], "record 2 of n3 doesn't have the"),
     ],
     ids=["removed", "modified"],
 )
@@ -157,7 +158,7 @@ async def test_a_file_that_fast_clocks_dated_after_its_digest_breaks_nothing(tra
     await serve(trail, 5, "n1")
     report = check(trail, since=since)
     assert (report.verdict, check(trail).verdict) == ("incomplete", "sound")
-    assert report.findings[0].problem.endswith("; files before the checked period may explain this")
+    assert report.findings[0].problem.endswith(MAY_BE_OUTSIDE)
 
 
 async def test_an_added_file_is_reported_although_the_trail_ends_soon_after_it(trail):

@@ -33,6 +33,8 @@ from tests.support.trail.checking.small_trail import (
     write_records,
 )
 
+UNEXPLAINED_FORK = "the digest chain forks here, and no restore explains it"
+
 
 class RestoredTrail(SmallTrail):
     """One digest, a backup, two more digests and an unsigned file; then the restored region's first digest."""
@@ -106,7 +108,7 @@ def problems(report: Report) -> list[str]:
 async def test_fork_is_accepted_once_the_confirmation_is_signed(trail: RestoredTrail) -> None:
     """Both branches are still checked."""
     trail.confirm()
-    assert problems(trail.check()) == ["no later digest follows on it", late_from("n1")]
+    assert problems(trail.check()) == [UNEXPLAINED_FORK, late_from("n1")]
     await trail.sign()
     report = trail.check()
     (restore,) = report.restores
@@ -121,11 +123,11 @@ async def test_restore_at_another_time_excuses_no_fork(trail: RestoredTrail) -> 
     trail.confirm(trail.restored_ns - 6 * 3600 * SECOND)
     trail.confirm(trail.region.machine.time)
     await trail.sign()
-    assert "no later digest follows on it" in problems(trail.check())
+    assert UNEXPLAINED_FORK in problems(trail.check())
 
 
 async def test_fork_shows_although_its_root_is_left_out(trail: RestoredTrail) -> None:
-    assert "no later digest follows on it" in problems(trail.check(since=trail.backed_up + timedelta(seconds=1)))
+    assert UNEXPLAINED_FORK in problems(trail.check(since=trail.backed_up + timedelta(seconds=1)))
 
 
 async def test_records_of_release_0_2_0_confirm_a_restore_too(trail: RestoredTrail) -> None:
@@ -175,7 +177,7 @@ async def test_fast_clocks_before_a_restore_break_no_verification(tmp_path: Path
 async def test_a_restore_explains_a_lost_branch_with_future_dates(tmp_path: Path) -> None:
     trail = RestoredTrail(tmp_path)
     await trail.make(fast_s=40 * 86_400)
-    assert "no later digest follows on it" in problems(trail.check())
+    assert UNEXPLAINED_FORK in problems(trail.check())
     trail.confirm()
     await trail.sign()
     assert problems(trail.check(now=trail.now)) == problems(trail.check()) == []

@@ -41,7 +41,10 @@ def test_sound_trail(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status, lines = verify(copy, "--head", copy.parent / "head.json", capsys=capsys)
     assert (status, lines) == (
         0,
-        ["sound; 3 digests, 7 files, 13 records", "not signed yet: 1 new files, which the next digest will name"],
+        [
+            "sound; 3 digests, 7 files, 13 records",
+            "not signed yet: 1 new files, which prove nothing until the next digest lists them",
+        ],
     )
     status, lines = verify(copy, capsys=capsys)
     assert status == 0
@@ -119,7 +122,7 @@ def append(path: Path, content: bytes) -> None:
 
 
 TAMPERINGS: dict[str, tuple[Tampering, str]] = {
-    "file deleted": (lambda folder, _: logs(folder)[2].unlink(), "LOG2: is missing: a digest names it"),
+    "file deleted": (lambda folder, _: logs(folder)[2].unlink(), "LOG2: is listed in a signed digest, but missing"),
     "record changed": (change_record, "LOG2: was changed: it isn't the file that was signed"),
     "files swapped": (swap, "LOG0: was changed: it isn't the file that was signed"),
     "file truncated": (
@@ -130,23 +133,26 @@ TAMPERINGS: dict[str, tuple[Tampering, str]] = {
         lambda folder, _: append(logs(folder)[2], gzip.compress(b"more")),
         "LOG2: was changed: something was added at its end",
     ),
-    "file added": (add_log, "EXTRA: no digest names it"),
-    "file added outside of any account": (add_stray, "EXTRA: no digest names it"),
+    "file added": (add_log, "EXTRA: isn't listed in any digest"),
+    "file added outside of any account": (
+        add_stray,
+        "EXTRA: isn't listed in any digest, and no node writes such a file, so somebody added it",
+    ),
     "digest deleted": (
         lambda folder, _: digests(folder)[1].unlink(),
-        "DIGEST1: is missing: DIGEST2 follows on it",
+        "DIGEST1: is missing, although the next digest, DIGEST2, refers to it",
     ),
     "newest digest deleted": (
         lambda folder, _: digests(folder)[2].unlink(),
-        "DIGEST2: is missing: it was the newest digest when the head was noted",
+        "DIGEST2: is missing, although the head names it as the newest digest",
     ),
     "digest changed": (change_digest, "DIGEST1: was changed: its signature is wrong"),
     "digest put in another's place": (move_digest, "DIGEST1: was moved here from DIGEST0"),
     "digest signed anew": (
         resign_one,
-        "DIGEST1: was signed anew: it isn't the digest that DIGEST2 follows on",
+        "DIGEST1: was re-signed, and differs from the digest that DIGEST2 refers to",
     ),
-    "history signed anew": (resign_all, "DIGEST2: was signed anew: it isn't the digest that was noted as head"),
+    "history signed anew": (resign_all, "DIGEST2: was re-signed, and differs from the digest in the head"),
     "history signed by another key": (resign_with_own_key, "DIGEST2: is signed by a key that isn't the region's"),
 }
 """Each kind of tampering, with the expected finding."""
@@ -224,7 +230,7 @@ def test_findings_as_json(copy: Path, capsys: pytest.CaptureFixture[str]) -> Non
     status, lines = verify(copy, "--json", capsys=capsys)
     said: dict[str, Any] = json.loads("\n".join(lines))
     assert (status, said["sound"], said["digests"]) == (1, False, 3)
-    assert said["findings"][0]["problem"] == "is missing: a digest names it"
+    assert said["findings"][0]["problem"] == "is listed in a signed digest, but missing"
 
 
 @pytest.mark.parametrize(
@@ -285,6 +291,8 @@ def test_late_record_dated_before_the_period_is_not_missing(tmp_path: Path, caps
     assert status == 0, lines
 
     write_records(late, [{**records_in(late)[0], "sourceIPAddress": "198.51.100.1"}])
-    assert "record 16 of n1 doesn't follow" in str(verify(tmp_path, "--since", since, capsys=capsys)[1])
+    assert "record 16 of n1 doesn't have the previous record's hash" in str(
+        verify(tmp_path, "--since", since, capsys=capsys)[1]
+    )
     late.unlink()
     assert "record 15 of n1 is missing" in str(verify(tmp_path, "--since", since, capsys=capsys)[1])

@@ -99,7 +99,8 @@ def _noted(digest: DigestRecord) -> NotedDigest:
 
 def late_from(node: str) -> str:
     """Returns the finding about an overdue file that may be late."""
-    return f"no digest names it: it is late from {node}, or somebody added it"
+    cause = f"somebody added it, or it is late from {node} because of an outage. Verify again an hour after that"
+    return f"isn't listed in any digest: {cause}"
 
 
 def logs(folder: Path) -> list[Path]:
