@@ -135,7 +135,7 @@ groups:
           check: trail
           summary: "{{ $labels.instance }} of {{ $labels.job }} keeps the audit trail on its own machine"
           response: "Deliver the trail to a bucket"
-          manual: docs/audit/delivery.md#deliver-to-a-bucket
+          manual: docs/audit/trail.md#deliver-to-a-bucket
 
       # A machine needs attention.
       - alert: KeyclusterClockOff

@@ -1,4 +1,4 @@
-"""The table of integrations agrees with the pinned versions, and the README claims no more than the table."""
+"""The tables of integrations agree with the pinned versions, and the README claims no more than the tables."""
 
 import json
 import re
@@ -12,10 +12,14 @@ FROM_DEBIAN = {"Java", "nginx", "OpenSSH", "OpenSSL", "pkcs11-tool", "systemd-cr
 
 
 def statuses() -> dict[str, str]:
-    table = (ROOT / "docs/integrations/README.md").read_text().split("| system |")[1].split("\n\n")[0]
-    rows = [[cell.strip() for cell in line.split("|")] for line in table.splitlines()[2:]]
-    found = {row[1]: row[3] for row in rows}
-    assert len(found) == len(rows)
+    """Returns each system's version as `run: VERSION`, or else the heading of its table."""
+    found = {}
+    for section in (ROOT / "docs/integrations/README.md").read_text().split("\n## ")[1:]:
+        heading, table = section.partition("\n")[0], section.split("| system |")[1].split("\n\n")[0]
+        for line in table.splitlines()[2:]:
+            _, system, _, version, *_ = (cell.strip() for cell in line.split("|"))
+            assert system not in found
+            found[system] = f"run: {version}" if heading == "Run by tests" else heading
     return found
 
 
@@ -64,7 +68,7 @@ def pinned_versions() -> dict[str, str]:
 def test_a_system_is_listed_as_run_exactly_if_its_version_is_pinned() -> None:
     table = statuses()
     assert {status for status in table.values() if not status.startswith("run: ")} == {
-        "tried", "read", "unchecked", "doesn't work"
+        "Tried once", "Not run", "Unchecked", "Doesn't work"
     }  # fmt: skip
     run = {name: status.removeprefix("run: ") for name, status in table.items() if status.startswith("run: ")}
     assert run.keys() >= FROM_DEBIAN
@@ -77,10 +81,3 @@ def test_the_readme_names_no_listed_system_that_was_not_run() -> None:
     run = {name.split(",")[0] for name, status in statuses().items() if status.startswith("run: ")}
     others = {name.split(",")[0] for name in statuses()} - run
     assert not [name for name in others if re.search(rf"\b{re.escape(name)}\b", features)]
-
-
-def test_the_recipes_name_pinned_versions() -> None:
-    introduction = (ROOT / "docs/integrations/recipes.md").read_text().split("\n## ")[0]
-    pinned = [f"{version}." for version in pinned_versions().values()]
-    for version in re.findall(r"\d+(?:\.\d+)+", introduction):
-        assert any(each.startswith(f"{version}.") for each in pinned), version

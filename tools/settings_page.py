@@ -101,6 +101,42 @@ Settings are never removed, so a valid file stays valid.
 
 {node}
 
+## Buckets
+
+The audit trail, the archive and backups reach their buckets with the same variables, and need the
+[extra](setup.md#extras) `s3`. The store's reads and listings must be strongly consistent: behind one address for two
+replicating sites, searches can miss a late file.
+
+Under its systemd unit, a node reads these variables from `/etc/keycluster/environment`. Keep that file's mode 0600, and
+its owner `keycluster`. The node rereads it every 2 s, and keeps the previous values while it is unusable. Commands take
+such a file with `--env-file`. Given a bucket without a prefix, they look for the audit trail under `trail/`, and for
+the archive under `archive/`.
+
+| variable | meaning |
+| --- | --- |
+| `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` | required. Nodes use neither a metadata service nor a credentials file |
+| `AWS_SESSION_TOKEN` | for temporary credentials. Write new ones to the file before they expire |
+| `AWS_ENDPOINT_URL_S3`, or `AWS_ENDPOINT_URL` | the store's address, `https://…`. Default: AWS |
+| `AWS_CA_BUNDLE` | a PEM file with additional CAs to trust, for a store with a private certificate |
+| `AWS_REGION`, or `AWS_DEFAULT_REGION` | the bucket's region. Default: `us-east-1` |
+
+A node reads these variables only when it starts:
+
+| variable | meaning |
+| --- | --- |
+| `HTTPS_PROXY`, or `HTTP_PROXY` without TLS, or else `ALL_PROXY` | a proxy, as `http[s]://[USER:PASSWORD@]HOST:PORT` |
+| `NO_PROXY` | the domains, addresses and networks that are reached directly, or `*` |
+| `AWS_VIRTUAL_HOSTED_STYLE_REQUEST` | `true` if the host name in the store's address selects the bucket |
+| `SSL_CERT_FILE`, `SSL_CERT_DIR` | a PEM file, or a directory of them, with CAs to trust |
+
+Delivering the audit trail needs only `s3:PutObject` and `s3:GetObject`. Searches through the API and the merging of
+summaries need `s3:ListBucket` too.
+
+Nodes never overwrite an object. Each tests whether the store supports conditional puts, on the object
+`keycluster/create-only`. If the store doesn't, the node checks before each upload that the object is absent, and
+`keycluster status` warns. A write-once bucket may refuse that test, which causes no warning. In such a bucket,
+`keycluster config check` leaves one small object, `keycluster/create-only-RANDOM`, each time.
+
 ## An HSM node
 
 {hsm}

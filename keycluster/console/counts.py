@@ -1,6 +1,9 @@
 """Numbers that link to the things that they count. `counts.html` renders them.
 
 A `Count` is made from the query that its link opens, so that a template can't pair a number with another query's link.
+
+So the Usage page and the totals by caller end at the time up to which all nodes have delivered their records. That time
+stands still while a node is down. `audit usage` counts every delivered record, so its figures can be higher.
 """
 
 from collections.abc import Sequence

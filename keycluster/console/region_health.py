@@ -1,4 +1,8 @@
-"""Collects the nodes' statuses for the overview."""
+"""Collects the nodes' statuses for the overview.
+
+While the overview is visible, it makes an audited NodeStatus call to each node every few seconds. It marks a disk as
+full only once the region rejects writes.
+"""
 
 from typing import Final
 

@@ -1,4 +1,8 @@
-"""The checks and headers that apply to every request (docs/integrations/console.md, "Security")."""
+"""The checks and headers that apply to every request (docs/integrations/console.md).
+
+`HEADERS` allow only the console's own scripts and styles, and forbid framing and caching. Every change is a POST with
+the session's CSRF token. Plaintext is sent only in the body of a POST, and the log has no URLs or form fields.
+"""
 
 import hmac
 from typing import Final

@@ -1,6 +1,9 @@
 """Login sessions. Each holds one user's credentials and connection to one region, in memory only.
 
 A browser has one cookie, and under it a session for each region that it has visited. So its tabs are independent.
+
+A session ends when it is idle or old, or when its credentials expire or are revoked. A page that refreshes itself
+doesn't count as use. A revocation leaves the sessions in other regions.
 """
 
 import hashlib

@@ -1,4 +1,8 @@
-"""Creates the KMS plugin's Unix socket. Its file permissions are the plugin's only access control."""
+"""Creates the KMS plugin's Unix socket. Its file permissions are the plugin's only access control.
+
+So abstract sockets, which have no permissions, are refused, and so are directories that every user can write to. Only a
+stale socket is replaced. If the socket is removed, the plugin creates it again within a second, or exits with status 1.
+"""
 
 import fcntl
 import os

@@ -236,7 +236,19 @@ class _Timing(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Storage and delivery of the node's audit records ([audit/delivery.md](../audit/delivery.md))."""
+    """Storage and delivery of the node's [audit trail](../audit/trail.md). A bucket needs [variables](#buckets).
+
+    A directory's disk is *short* if less than a fifth of its bytes and less than 3 GiB are free, or less than a fifth
+    of its inodes and fewer than 200,000. On the data directory's file system, less than 3 GiB is always short. The
+    largest accounts then lose their oldest files until they are of equal size, and `status` warns for 30 days. A
+    shortage never cuts the trail below a tenth of the file system. Each region in a directory has its own limit.
+
+    The spool leaves 1 GiB free, and three times the size of the log and the state, but may always take 128 MiB. A call
+    on another account's key has two records, and both count against the caller's share. While a
+    [full spool](../incidents/outages.md#bucket-unreachable) refuses an account the use of keys, each server process
+    allows each of its principals 500 other calls, and one more every 10 s. Operators' commands aren't limited. A full
+    node leaves the load balancer only while another voter has space.
+    """
 
     objects: str | UnsetType = UNSET
     """The directory or bucket for audit files: a path, or `s3://BUCKET[/PREFIX]`. Defaults to `objects/` in the data
@@ -248,9 +260,9 @@ class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
     """Number of days for which audit files are kept in a directory, up to 36500. Not for buckets."""
     keep_bytes: int | UnsetType = UNSET
     """Size limit for the audit directory, at least 1000000. Without it, files are deleted early only if their
-    [disk runs short](../audit/delivery.md#retention-in-a-directory). Not for buckets."""
+    disk is short. Not for buckets."""
     spool_bytes: int | UnsetType = UNSET
-    """Size limit for [undelivered records](../audit/delivery.md#when-a-store-or-a-disk-fails), at least 1000000.
+    """Size limit for the spool, which holds undelivered records, at least 1000000.
     Defaults to half of the data directory's file system. Either limit shrinks if the disk runs short."""
     deliver_seconds: int = DELIVER_SECONDS_DEFAULT
     """Time for which records are batched into one file, up to 3600. A spool file that reaches 16 MiB is delivered
@@ -261,7 +273,7 @@ class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
     which a node reports repeated use of the same key to the region."""
     prices: str | UnsetType = UNSET
     """The [price file](../audit/usage.md#price-file) from which `GetUsage` and the console compute costs. Without it
-    they show only calls and key-hours."""
+    they show only calls and key-hours. `keycluster dev` uses `DIR/prices.toml` if it exists."""
 
 
 class _Archive(Struct, forbid_unknown_fields=True, kw_only=True):

@@ -2,6 +2,9 @@
 
 Each request has high latency, and concurrent ones take hardly longer, so files are prefetched. The requests run in a
 separate event loop, because the code that reads a trail is synchronous.
+
+A listing takes 200 MB of memory per million files. An object name that isn't a valid path, such as one with `//`, fails
+the listing, and the error names the object.
 """
 
 import os

@@ -2,6 +2,9 @@
 
 Most queries name something rare. So a file's raw JSON is first searched for the query's strings, and only the records
 that contain them are decoded.
+
+Compared with decompressing and decoding all records, a scan for one of 1,000 keys takes 0.7 times the CPU time, and
+printing everything 1.4 times. `simulations/benchmarks/trail_search.py` measured that with 200,000 records on two cores.
 """
 
 import math

@@ -2,6 +2,9 @@
 
 A stored summary is used only if it is intact, all its log files are among those asked for, and none of its records has
 been counted already. Every other file is scanned. So a late, missing or damaged summary costs only time.
+
+A reader takes a day's last usable day summary in the order of names, and then file summaries. It doesn't use one if its
+period begins or ends within the summary's `readTimes`.
 """
 
 import math

@@ -4,6 +4,8 @@ Only nodes and commands that use a bucket import this module, and only they need
 
 Objects are created with a conditional put. Unless a probe shows that the store honours the condition, each object is
 read first.
+
+Credentials without `s3:ListBucket` get status 403 for a missing object, which is expected.
 """
 
 import os

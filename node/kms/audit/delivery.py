@@ -12,6 +12,11 @@ memory for each of the node's processes. Responses wait only for the spool, neve
 
 Packing a full segment takes a core for seconds and would delay responses, so it runs at idle priority unless delivery
 falls behind. Several full segments are packed in parallel, because one core couldn't keep up.
+
+If the store has created a file but its response was lost, the next attempt finds the file, compares it, and continues.
+If a different file has the name, the records are stored under another name. A segment that can't be read or packed
+holds back only the later segments of its chain. Of a damaged segment, the readable records are delivered, and the gap
+shows in their sequence numbers.
 """
 
 import zlib

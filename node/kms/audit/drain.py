@@ -2,6 +2,12 @@
 
 The region assumes that a node's spool has records, unless the node has reported otherwise after its last response. So
 removing a node that crashed leaves a gap in the trail (`incidents.py`), and removing one that stopped cleanly doesn't.
+
+If the whole region stops, the last nodes deliver their files but lack a majority, so they report at their next start.
+
+`node remove` has two steps. First the node delivers its records while it still serves; a direct RemoveNode skips that.
+Then the leader tells it to stop serving and to drain, and removes it once it has, or after 20 s. If the removal has to
+wait because another voter fails, the node resumes serving.
 """
 
 from collections.abc import Callable

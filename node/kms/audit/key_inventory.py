@@ -3,6 +3,9 @@
 Such an *inventory* is a series of records, its *parts*. Writes continue between parts, so each part is dated like a
 write: by the newest log entry that it reflects. Only the last part gives the number of parts, and readers ignore an
 inventory that lacks any. So nothing about inventories is replicated: a new leader just takes another one.
+
+The leader takes one after midnight UTC, and a new leader once its node has run for ten minutes. An account whose share
+of the spool is full gets none that day.
 """
 
 from itertools import count

@@ -1,4 +1,4 @@
-"""Creates the audit records for call results and events, and passes them to the spool (docs/audit/records.md)."""
+"""Creates the records of call results and events, and passes them to the spool (docs/reference/audit-records.md)."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final

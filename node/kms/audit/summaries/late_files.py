@@ -3,6 +3,9 @@
 A merge closes a day, then lists it, and then marks its summary as finished. A node stores its files, and then checks
 whether their day is closed. So either the merge lists a file or its node marks it, whatever their clocks say and
 however long the upload takes. The segment stays in the spool until then, so a crash only repeats these steps.
+
+A node's own `objects/` directory has a late mark for each account and day, so it can be copied whole into another
+store. Other copies need `audit summarise`, which finishes the earlier days once a node has closed any.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -106,7 +106,7 @@ def test_the_limit_is_half_of_the_disk_and_leaves_room_for_the_stores(configured
 
 
 def test_one_account_lasts_a_week_on_three_disks_of_100_gb():
-    """The figure of docs/audit/delivery.md, for 200 calls a second of a role's session."""
+    """The figure of docs/incidents/outages.md, for 200 calls a second of a role's session."""
     room = SpoolCapacity(spool_limit(configured=None, capacity=10**11, free=10**11, spooled=0, stores=GIB))
     room.take("1", "busy", 7 * 86_400 * 200 * 744 // 3)
     assert room.refusal("busy") == ""
