@@ -42,8 +42,8 @@ as JSON on standard error.
 
 ### Connection options
 
-Commands that call a region need `--dir`, `--endpoints`, or the environment variable. These options may come before or
-after the command. Commands that don't take them are marked "No connection options".
+Commands that call a region have `[connection]` in their synopsis, and need `--dir`, `--endpoints`, or the environment
+variable. These options may come before or after the command.
 
 {connection}
 
@@ -148,14 +148,14 @@ def _command(name: str, summary: str, parser: argparse.ArgumentParser, shared: l
     subcommands = list(_subcommands(parser))
     traits = traits_of(parser)
     notes = " Not on Windows." if traits.get("also_on_macos") else " Linux only." if traits.get("needs_linux") else ""
-    notes += "" if subcommands or _connection_arguments(parser) else " No connection options."
     yield _wrapped(_markdown(description) + notes)
     for word, inner_summary, inner in subcommands:
         yield from _command(f"{name} {word}", inner_summary, inner, shared)
     if subcommands:
         return
     arguments = _own_arguments(parser)
-    yield f"```text\n{_synopsis(name, parser, arguments, shared)}\n```"
+    connection = " [connection]" if _connection_arguments(parser) else ""
+    yield f"```text\n{_synopsis(name, parser, arguments, shared)}{connection}\n```"
     for group in parser._action_groups:
         if group.description:
             yield _wrapped(f"{_capitalised(group.title or '')}: {_flags(group._group_actions)}. {group.description}")

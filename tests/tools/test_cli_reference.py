@@ -22,7 +22,7 @@ def test_every_option_is_in_its_commands_section_or_in_the_common_options():
     sections = dict(re.findall(r"^#+ (.+)\n((?:(?!#).*\n)*)", write_cli_reference(), re.MULTILINE))
     for name, parser in all_commands(build_parser()):
         text = sections[name] + sections["Common options"]
-        if "No connection options" not in " ".join(text.split()):
+        if "[connection]" in sections[name]:
             text += sections["Connection options"]
         for action in parser._actions:
             if action.option_strings and action.help != argparse.SUPPRESS:
