@@ -166,7 +166,10 @@ class KeyClient(RegionOperations):
       `key_id` don't fail over, because that might bypass a disabled key or a denial.
 
     With `fallback_regions`, only `decrypt_stream` and `decrypt_text` try other regions, after any error. If a region is
-    down, a call waits for the whole `timeout`, and that region is tried last for the next 30 s.
+    down, a call waits for the whole `timeout`, and that region is tried last for the next 30 s. Such a client
+    connects only at its first call, so it can start while its own region is down. A client with `failover_regions` can
+    start as long as one region is up. Both decrypt an envelope message with the related key in the region that they
+    ask, and `key_id` may name that key in any region.
     """
 
     def __init__(

@@ -221,6 +221,11 @@ DECLARATIONS: Final = (
             custody=False,
             scopes=(),
             shown=("KeyId",),
+            notes="""
+            `status` and `doctor` warn of a key whose other copies were all lost or dropped, until it has a replica
+            again. They don't warn if it never had one, or if its last replica was deleted on purpose. A deliberate
+            deletion counts as a loss if the link was down for its whole waiting period.
+            """,
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,

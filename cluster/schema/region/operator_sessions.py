@@ -47,6 +47,10 @@ DECLARATIONS: Final = (
             "StartOperatorSession",
             "Returns temporary credentials with an operator's scope, for an identity token that a binding admits.",
             action="keycluster:StartOperatorSession",
+            notes="""
+            The caller in its audit record is a `WebIdentityUser`, and `responseElements` has the `binding`, `scope`,
+            `person`, `name` and the session's `accessKeyId`. The person's id is derived from the issuer and subject.
+            """,
         ),
         sent_by=SentBy.TOKEN,
         grows=False,  # Operators must be able to sign on to repair a full disk. The numbers of rows are bounded.

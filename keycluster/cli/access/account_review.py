@@ -41,7 +41,9 @@ lazy from keycluster.review.snapshot import Snapshot, read_snapshot
 
 DESCRIPTION: Final = (
     "Lists public, shared, unused and unrotated keys, old and unused access keys, open trust policies, and the keys "
-    "that each principal can use. The managed policy SecurityAudit allows it."
+    "that each principal can use. The managed policy SecurityAudit allows it. It needs "
+    "iam:GetAccountAuthorizationDetails, iam:ListAccessKeys, iam:GetAccessKeyLastUsed, kms:ListKeys and "
+    "kms:ListAliases. It names each key whose details you may not read, with the permissions for them."
 )
 SHOWN_MAX: Final = 20
 DAYS_MAX: Final = 36_500
@@ -64,7 +66,8 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         action="append",
         default=[],
         metavar="PRINCIPAL",
-        help="leave out the findings for this account, user's or role's ARN, issuer or service (repeatable)",
+        help="leave out the findings for this account, user's or role's ARN, issuer or service (repeatable). If an "
+        "account's name has a dot, give its id",
     )
     for name, default, text in (
         ("unused", 90, "report keys and access keys without a use in this time"),

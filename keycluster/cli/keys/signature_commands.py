@@ -81,7 +81,8 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "mac",
         "generate or verify the HMAC of up to 4,096 bytes",
         _mac,
-        description=f"Prints the HMAC of up to 4,096 bytes in Base64, or verifies one with --check. {_STATUSES}",
+        description="Prints the HMAC of up to 4,096 bytes in Base64, or verifies one with --check. Without "
+        f"--algorithm, it also needs kms:DescribeKey. {_STATUSES}",
     )
     _add_key_and_input(mac, "the message")
     mac.add_argument(
