@@ -293,8 +293,9 @@ class _Archive(Struct, forbid_unknown_fields=True, kw_only=True):
     strict: bool = False
     """Ignored: new key material always waits for the archive."""
     keep_days: int = ARCHIVE_DAYS_DEFAULT
-    """Number of days for which every point in time stays restorable, up to 36500. A lower value takes effect a day
-    later. Downtime and clock jumps count only after `region confirm-time`. The newest snapshot is never deleted."""
+    """Number of days for which every point in time stays restorable, up to 36500. Defaults to 14. A lower value
+    takes effect a day later. Downtime and clock jumps count only after `region confirm-time`. The newest snapshot is
+    never deleted."""
 
 
 class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -313,12 +314,12 @@ class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
     """
 
     listen: str = METRICS_LISTEN_DEFAULT
-    """`HOST:PORT` to listen on, or `""` to disable the port. If this section is absent and the default port is in use,
-    the node runs without it."""
+    """`HOST:PORT` to listen on, or `""` to disable the port. Defaults to `127.0.0.1:7900`, so nodes that share a
+    machine each need their own. If this section is absent and the default port is in use, the node runs without it."""
     tls: bool = False
     """Whether the port uses TLS. Required unless `listen` is a loopback address."""
     connections_max: int = METRICS_CONNECTIONS_MAX
-    """Maximum number of concurrent connections."""
+    """Maximum number of concurrent connections. Defaults to 16."""
 
 
 class _Serve(Struct, forbid_unknown_fields=True, kw_only=True):

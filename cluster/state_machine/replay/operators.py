@@ -37,7 +37,11 @@ def _unbind(state: StateReader, region: RegionRecord, body: ReplayRevocation) ->
 
 
 def _narrow_binding(state: StateReader, region: RegionRecord, body: ReplayRevocation) -> Change | None:
-    """The name was bound again. The backup's binding stays only if it gives the same scope to the same people."""
+    """The name was bound again. The backup's binding stays only if it gives the same scope to the same people.
+
+    With the scope `accounts`, it keeps the smaller of the two allowances. Accounts that it created after the backup
+    don't count, because they are lost too.
+    """
     binding = _restored_binding(state, region, body.target)
     if binding is None or terms_text(*binding.terms) != body.value:
         return _unbind(state, region, body)
