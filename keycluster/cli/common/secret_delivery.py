@@ -1,4 +1,9 @@
-"""Ensures that a new secret either reaches its user or is revoked: on a full disk, a closed stdout, or Ctrl-C."""
+"""Ensures that a new secret either reaches its user or is revoked: on a full disk, a closed stdout, or Ctrl-C.
+
+If the disk is full, the file exists or stdout is closed, no secret is created. Ctrl-C, SIGTERM and SIGHUP wait for the
+delivery, unless a second signal follows. If the revocation fails too, the error identifies the secret, and says how to
+revoke it or when it expires.
+"""
 
 import os
 import signal

@@ -4,7 +4,8 @@ The peer CA certifies nodes to each other. The client CA certifies the servers t
 from one isn't accepted at the other's port. A node has a key pair and a certificate for each.
 
 At the peer port a certificate alone isn't enough: its public key must be the one that is pinned in the node's member
-row. So a removal takes effect immediately and needs no revocation list.
+row. So a removal takes effect immediately and needs no revocation list. TLS checks certificates by the machine's
+clock, so a node whose clock is years off can't connect, and logs why.
 
 All keys are EC P-256 with SHA-256 (FIPS 186-5; RFC 8446, 9.1 makes both mandatory in TLS 1.3). They are derived from
 `Entropy`'s random bytes, and signatures are deterministic (RFC 6979). So a simulation gets the same certificates from

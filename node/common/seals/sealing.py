@@ -65,6 +65,8 @@ PASSPHRASE_BYTES_MAX = 1_024
 ARGON2_MEMORY_KIB = 64 * 1024
 ARGON2_ITERATIONS = 3
 ARGON2_LANES = 4
+"""The second recommended option of RFC 9106, section 4. The parameters aren't read from the disk, so an attacker who
+can write there can't make a starting node exhaust its memory."""
 ARGON2_LOCK = threading.Lock()
 """Serialises Argon2. OpenSSL computes the lanes in threads whose number is set for the whole process, and two
 concurrent computations run out of memory or hang (seen with `cryptography` 50)."""
