@@ -16,7 +16,7 @@ def test_no_release_takes_a_setting_away() -> None:
 
 def test_page_names_every_setting_with_what_it_does() -> None:
     """It gives the type and default too. `test_generate.py` checks that the page is up to date."""
-    rows = [line.split(" | ") for line in write_settings_page().splitlines() if re.match(r"\| `\w", line)]
+    rows = [line.split(" | ") for line in write_settings_page().splitlines() if re.match(r"\| `[a-z]", line)]
     assert len(rows) == sum(1 for tables in (NODE_TABLES, HSM_TABLES) for _ in settings(tables))
     assert all(len(row) == 4 and row[1] and len(row[3]) > 10 for row in rows), rows
     by_name = {row[0]: row for row in reversed(rows)}  # The first of each name.
