@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -242,7 +242,8 @@ class UpgradeRegion:
             async with self.client() as client:
                 while (status := await client.at(name).node_status()).leader != name:
                     if status.leader is not None:
-                        await client.at(status.leader).transfer_leadership(node_id=name)
+                        with suppress(errors.ConflictException):  # The last round's transfer may still be under way.
+                            await client.at(status.leader).transfer_leadership(node_id=name)
                     await trio.sleep(0.1)
         return status.term
 

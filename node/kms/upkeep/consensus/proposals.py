@@ -27,7 +27,7 @@ from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.environment import Clock, Entropy
 from keycluster.cluster.leases.successor import best_successor
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.raft.errors import HandingOver, NotLeader, ProposalsFull, RaftError
+from keycluster.cluster.raft.errors import HandingOver, NotLeader, ProposalsFull
 from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.schema.commands import Outcome, caller_of
 from keycluster.cluster.schema.iam.credentials import load_access_key
@@ -261,8 +261,8 @@ class Proposals:
             return
         try:
             self._replica.transfer_leadership(target, now)
-        except RaftError as refusal:
-            raise ConflictException(str(refusal)) from None
+        except HandingOver as transfer:
+            raise ConflictException(f"The leadership is already being transferred {transfer}; retry later.") from None
         self._pump()
 
     async def propose(self, command: bytes) -> Outcome:

@@ -1,6 +1,7 @@
 """The path of a command to its outcome, with a scripted replica."""
 
 from collections.abc import Sequence
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -21,7 +22,7 @@ from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
 from keycluster.cluster.schema.records import Table, encode_record
 from keycluster.cluster.schema.region.access_keys import DeactivateAccessKey
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, Instant, KeyId, LogIndex, NodeId, Term, WallTime
-from keycluster.cluster.wire.errors import LimitExceededException, ThrottlingException
+from keycluster.cluster.wire.errors import ConflictException, LimitExceededException, ThrottlingException
 from keycluster.node.common.system.environment import RealClock, RealEntropy
 from keycluster.node.common.system.suspension import SUSPENDED_NS_MAX, WatchedClock
 from keycluster.node.kms.upkeep.consensus import proposals as module
@@ -41,6 +42,7 @@ class ScriptedCore(RaftCore):
 
     leader: NodeId | None = None
     term = Term(1)
+    membership = SimpleNamespace(is_voter=lambda node: True)
 
     def __init__(self) -> None:
         pass
@@ -84,6 +86,9 @@ class ScriptedReplica(Replica):
         first = LogIndex(self.last_index + 1)
         self.last_index = LogIndex(self.last_index + len(commands))
         return first
+
+    def transfer_leadership(self, target: NodeId, now: Instant) -> None:
+        raise self.refusal
 
     def acknowledges(self, index: LogIndex, now: Instant) -> bool:
         return self.core.leader == ME and self.settled_index >= index
@@ -343,6 +348,13 @@ async def test_leading_again_in_a_later_term_sets_back_too(bench: Bench, nursery
     bench.lead(ME, 3)
     await trio.testing.wait_all_tasks_blocked()
     assert bench.replica.proposed == [[b"a"], [b"a"]]
+
+
+async def test_a_second_transfer_is_told_of_the_first(bench: Bench) -> None:
+    bench.lead(ME, 1)
+    bench.replica.refusal = HandingOver("to n2")
+    with pytest.raises(ConflictException, match="leadership is already being transferred to n2"):
+        bench.proposals.transfer_leadership(N2)
 
 
 @pytest.mark.parametrize("refusal", [HandingOver("to n2"), NotLeader(None), NoClusterTime("no clocks")])
