@@ -270,6 +270,7 @@ def assert_three_more_may_connect(hosts: Hosts) -> None:
 
 async def test_one_that_hangs_is_replaced_and_its_records_are_delivered(hosts: Hosts) -> None:
     hosts.start("a1")
+    hosts.until_serves("a1", "voter")
     async with servers_of(hosts.endpoints, "a1") as (first, second):
         for server, count in ((first, 3), (second, 5)):
             for _ in range(count):
@@ -306,6 +307,7 @@ async def test_one_that_hangs_is_replaced_and_its_records_are_delivered(hosts: H
 async def test_none_outlives_its_member_and_limits_count_over_all(hosts: Hosts) -> None:
     """That includes a paused process, which would otherwise resume with its lease."""
     hosts.start("a1")
+    hosts.until_serves("a1", "voter")
     async with servers_of(hosts.endpoints, "a1") as (_, second):
         assert_three_more_may_connect(hosts)
         with paused(second.pid):
@@ -317,6 +319,7 @@ async def test_none_outlives_its_member_and_limits_count_over_all(hosts: Hosts) 
 
 async def test_a_damaged_row_that_only_another_process_reads_stops_the_node(hosts: Hosts) -> None:
     hosts.start("a1")
+    hosts.until_serves("a1", "voter")
     async with servers_of(hosts.endpoints, "a1") as (first, second):
         key = (await first.at.create_key()).key_metadata.key_id
         with closing(apsw.Connection(str(hosts.folder / "a1/data/state/state.db"))) as state:

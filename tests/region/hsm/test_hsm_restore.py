@@ -124,9 +124,11 @@ def test_a_cluster_lost_under_load_keeps_all_keys_and_revocations_older_than_a_m
             running = pool.submit(load.run)
             try:
                 wait_for(lambda: running.done() or len(load.deleted) > 65, seconds_max=400)
-                # The members lose the bucket a few seconds earlier, so that the region has lost keys to name.
-                (tmp_path / "bucket.env").write_text(f"{credentials}AWS_CA_BUNDLE={tmp_path / 'absent'}\n")
-                wait_for(lambda: running.done() or len(load.deleted) > 70)
+                # With automatic backups no new key can be lost, but the region needs some lost keys to name.
+                backed_up = set(load.kms_keys)
+                site.run(f"backup off {TENANT}")
+                enough = len(load.deleted) + 5
+                wait_for(lambda: running.done() or len(load.deleted) >= enough)
                 assert not running.done(), running.exception()
                 for node in site.nodes.values():
                     node.kill()
@@ -137,7 +139,6 @@ def test_a_cluster_lost_under_load_keeps_all_keys_and_revocations_older_than_a_m
         site.destroy("b")
         shutil.rmtree(tmp_path / "tenant")  # Its journal must not be what repeats the revocations.
 
-        (tmp_path / "bucket.env").write_text(credentials)
         access = "--env-file bucket.env --shares-file shares/share-1.txt --shares-file shares/share-3.txt"
         names = site.run(f"restore s3://vault/hsm {site.configure('c')} {TENANT} --new-tenant {access}")["Backups"]
         assert len(names) == 2
@@ -168,6 +169,7 @@ def test_a_cluster_lost_under_load_keeps_all_keys_and_revocations_older_than_a_m
             with suppress(ClientError):
                 kms.encrypt(KeyId=key_id, Plaintext=b"data")
                 lost.remove(key_id)
+        assert lost.isdisjoint(backed_up)
         kms.create_key(Origin="AWS_CLOUDHSM", CustomKeyStoreId=store)
         wait_for(lambda: "has 1 key without a backup" in doctor())
         report = doctor()

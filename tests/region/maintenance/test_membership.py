@@ -15,6 +15,7 @@ COMPACTED_AFTER = DEFAULT_RETENTION.kept + DEFAULT_RETENTION.slack + 64
 """After this many commands the log has been compacted, so a joining node needs a snapshot."""
 
 ENDS_WITHIN_S = 15.0
+STARTS_WITHIN_S = 60.0
 
 
 async def until_ended(region: DevRegion, name: str) -> None:
@@ -32,7 +33,7 @@ async def remove_and_watch(region: DevRegion, load: SteadyLoad, name: str) -> st
     said = (region.node_folder(name) / "node.log").read_text().splitlines()[-1]
     assert said.startswith(f"keycluster: node {name} stops: ")
     again = region.run_node(name)
-    assert await trio.to_thread.run_sync(again.process.wait, ENDS_WITHIN_S) == 1
+    assert await trio.to_thread.run_sync(again.process.wait, STARTS_WITHIN_S) == 1
     assert len(again.last_words) == 1, again.text
     assert "removed" in again.last_words[0]
     await load.until_more_writes()

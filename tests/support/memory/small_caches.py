@@ -21,6 +21,7 @@ LIMITS = {
     "cluster.store.log": {"TAIL_BYTES_MAX": 256},
     "cluster.store.state": {"DIGESTS_KEPT": ENTRIES},
     "h2.connection": {"H2Connection.MAX_CLOSED_STREAMS": ENTRIES},
+    "node.kms.audit.spool_limit": {"FORECAST_FROM_S": 8.0},
     "node.kms.serving.api.sigv4": {"SIGNING_KEYS_MAX": ENTRIES, "FORMS_MAX": ENTRIES},
     "node.kms.upkeep.consensus.raft_driver": {"DEFAULT_RETENTION.kept": 16, "DEFAULT_RETENTION.slack": ENTRIES},
     "node.kms.daemon": {"default_cache_bytes": lambda _: 80 << 10},
