@@ -20,7 +20,7 @@ def label(person: Person) -> str:
 
 def described(binding: OperatorBinding) -> str:
     return (
-        f"binding {binding.name} gives the scope {binding.scope} to tokens from {binding.issuer} for "
+        f"binding {binding.name} gives the scope {binding.scope} to identity tokens from {binding.issuer} for "
         f"{binding.audience} with {binding.claim_name}={binding.claim_value}"
     )
 

@@ -360,7 +360,8 @@ class _Check:
         else:
             outside = "" if self._since == EARLIEST else MAY_BE_OUTSIDE  # Fast clocks can date a file after its digest.
             cause = (
-                f"somebody added it, or it is late from {node} because of an outage. Verify again an hour after that"
+                f"somebody added it, or it is late from {node} because of an outage. Verify again an hour after {node} "
+                "has delivered its records"
             )
             self._find(name, f"{_UNNAMED}: {cause}{outside}", is_damage=False)
 

@@ -36,7 +36,7 @@ _LABELS: Final = {
     "account": "the users and roles of account {account}",
     "key": "the users of key {name}",
     "alias": "the users of {name} in account {account}",
-    "issuer": "the holders of tokens from {name}",
+    "issuer": "the holders of identity tokens from {name}",
     "other": "{name}",
 }
 _INLINE: Final = (Revocation.NARROW_USER_POLICY, Revocation.NARROW_ROLE_POLICY, Revocation.NARROW_GROUP_POLICY)

@@ -82,7 +82,8 @@ def test_under_a_quorum_giving_access_needs_approval_and_ending_it_does_not(new_
     cli, log_in = new_region
     status, _, said = with_provider(cli).run("operator bind custody --group custody --scope custody")
     assert (status, "acts as daily" in said) == (0, True)
-    assert "binding custody gives the scope custody to tokens from" in set_quorum(tmp_path)  # Nobody has approved it.
+    # Nobody has approved it.
+    assert "binding custody gives the scope custody to identity tokens from" in set_quorum(tmp_path)
     alice = log_in("alice", "custody")
 
     def approved(line):

@@ -153,7 +153,7 @@ def given_key_files(options: argparse.Namespace) -> list[Path]:
 
 
 def join_failure(error: JoinFailed) -> CommandFailed:
-    hint = "a token admits one node, within an hour: issue another with `keycluster node create-token`"
+    hint = "a join token admits one node, within an hour: issue another with `keycluster node create-token`"
     return CommandFailed(str(error), hint=hint if TOKEN_REFUSED in str(error) else None)
 
 
@@ -204,7 +204,7 @@ def _new_plan(
     if preview is None:
         table = _first_node(options, dialogue, is_guided=is_guided)
     else:
-        dialogue.tell(f"the token admits a {preview.role.value} to region {preview.region}, in AZ {preview.az}")
+        dialogue.tell(f"the join token admits a {preview.role.value} to region {preview.region}, in AZ {preview.az}")
         table = {"region": preview.region, "node": preview.node, "az": preview.az, "role": preview.role.value}
     if not options.seals:
         question = f"Seals, separated by spaces ({FORMS})"

@@ -114,7 +114,7 @@ def add_to(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         type=_review_token,
         metavar="TOKEN",
         help="confirm without a prompt that no custody change of the thief's is in force. `theft status` shows the "
-        "changes and their token",
+        "changes and their review token",
     )
     parser.add_argument(
         "--wait",

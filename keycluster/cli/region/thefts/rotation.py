@@ -51,8 +51,8 @@ def _reviewed(theft: Theft, options: argparse.Namespace, output: Output) -> str:
     if options.reviewed == theft.review:
         return theft.review
     if options.reviewed:
-        hint = "`keycluster theft status` shows the changes, and their token"
-        raise CommandFailed("the review is out of date: its token doesn't cover all custody changes", hint=hint)
+        hint = "`keycluster theft status` shows the changes, and their review token"
+        raise CommandFailed("the review is out of date: it doesn't cover all custody changes", hint=hint)
     if not output.json:
         list_changes(options, output)
         print(IN_FORCE, *(f"  {printable(item)}" for item in with_client(options, in_force)), sep="\n")

@@ -33,7 +33,7 @@ def farewell(node: NodeId, forgotten: Sequence[ForgottenRecord]) -> str:
     newest = max(forgotten, key=lambda record: record.since)
     survivor = next((record.survivor for record in forgotten if record.node == node), newest.survivor)
     return (
-        f"{FAREWELL_START}{node}: it lost its quorum and was recovered from {survivor} alone. "
+        f"{FAREWELL_START}{node}: it lost its majority and was recovered from {survivor} alone. "
         f"To return, {node} must join again with an empty data directory and a new node id"
     )
 

@@ -99,8 +99,8 @@ def _noted(digest: DigestRecord) -> NotedDigest:
 
 def late_from(node: str) -> str:
     """Returns the finding about an overdue file that may be late."""
-    cause = f"somebody added it, or it is late from {node} because of an outage. Verify again an hour after that"
-    return f"isn't listed in any digest: {cause}"
+    cause = f"somebody added it, or it is late from {node} because of an outage. Verify again an hour after {node}"
+    return f"isn't listed in any digest: {cause} has delivered its records"
 
 
 def logs(folder: Path) -> list[Path]:
