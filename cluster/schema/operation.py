@@ -49,7 +49,11 @@ class Scope(StrEnum):
     """The scope of an operator's access key."""
 
     READ = "read"
+    """For monitoring. It allows `status`, `recovery-key status`, `region domain-key status`, `region authority status`,
+    `region custody`, `account describe`, `account guardrail show`, reading `account quota`, and `endpoints update`. It
+    lists accounts, access keys, join tokens, issuers, bindings, people, services and the trail's heads."""
     BACKUP = "backup"
+    """For the nightly backup. It allows `backup create`, `status`, `recovery-key status` and `endpoints update`."""
     DAILY = "daily"
     """Everyday work and revocations: every operator operation that doesn't affect custody."""
     AUDIT = "audit"

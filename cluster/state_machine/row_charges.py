@@ -2,6 +2,13 @@
 
 `ChargedState` intercepts every write of `apply`, so no handler can forget the charge.
 
+These rows are free:
+
+- Sessions, of about 1 kB each, because administrators must be able to assume a role when the quota is full.
+- The remembered outcomes of writes, because a deletion needs one too. Only the rate limit on writes bounds their size.
+- The journal of writes and the announced audit files, because they belong to the region.
+- A deleted key's grants and its name in HSMs, a deleted OIDC provider's marker, and a key's few other index rows.
+
 Rows from before version 3 are charged by a background scan, the *survey*, in small batches and in order of table and
 key (`CountKeys`). Writes to a row are charged once the survey has passed it. Both also drive the review of
 policies (`policy_review.py`).

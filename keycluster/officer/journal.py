@@ -176,7 +176,8 @@ def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_
     Normally these are the entries written during or after the backup.
 
     If an HSM node was unreachable or out of sync during the backup, earlier commands may be missing too. The result
-    then goes back to the last backup without that problem, or else to the start of the journal.
+    then goes back to the last backup without that problem, or else to the start of the journal. So a restore can
+    needlessly lock a user whose password reset is already in the backup.
 
     If the journal doesn't list `backup_id`, the result has the entries dated `created_s` or later.
     """

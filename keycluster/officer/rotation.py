@@ -220,6 +220,9 @@ async def remove_members(officer: Officer, plan: RotationPlan, *, progress: Call
     The rotation itself would also remove them, but doing it first has two benefits. The nodes stop receiving new keys
     even if the rotation is delayed. And the removal is signed by the old CA, so even a node that never learns of the
     new CA accepts it.
+
+    Otherwise a key that is created during the rotation could also get one of its two required copies on a node that
+    is about to leave.
     """
     await officer.learn_members()
     _check_confirmed(officer, plan)

@@ -32,6 +32,8 @@ _ESCALATING: Final = (
 
 Tags and aliases count, because policy conditions can test them. For example, a principal may be allowed to decrypt with
 any key that has `alias/app` (`kms:ResourceAliases`). By moving that alias with UpdateAlias, it gains another key.
+
+The report errs towards listing too many such principals.
 """
 _BY_REENCRYPTING: Final = {"kms:Decrypt": "kms:ReEncryptFrom", "kms:Encrypt": "kms:ReEncryptTo"}
 """The action that achieves the same as each of these, for a caller that can use any other key."""

@@ -1,6 +1,9 @@
 """Resolves the name that selects principals in a report on access.
 
 An empty selection reads as "has no access". So a name that stands for no known principal is rejected.
+
+Some names need a permission: a group needs `iam:GetGroup`, a user's access key id `iam:GetAccessKeyLastUsed`, and a
+unique id `iam:ListUsers` or `iam:ListRoles`.
 """
 
 import re

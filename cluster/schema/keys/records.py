@@ -101,6 +101,8 @@ class DisabledMaterial(Record, frozen=True):
 
     It is named as callers name it, because the key's row has no backing key for an HSM's later material, nor for
     material that a restore has lost and that may come back.
+
+    Each adds 46 bytes to its key's row, even beyond the account's quota.
     """
 
     id: bytes  # The 32 bytes of its `KeyMaterialId`.

@@ -46,6 +46,7 @@ from keycluster.cluster.wire.errors import (
 
 
 def offer_link(transition: Transition, body: OfferRegionLink) -> None:
+    """An existing link stays as it is, so repeating `region link offer` prints the same offer."""
     region, accounts = body.peer_region, _checked_accounts(body.accounts)
     if STORED_REGION_NAME.fullmatch(region) is None:
         raise ValidationException("A region's name has at most 32 of a-z, 0-9 and -")

@@ -286,6 +286,7 @@ def status(options: argparse.Namespace, output: Output) -> int:
 
 
 def verify(options: argparse.Namespace, output: Output) -> None:
+    """Even with the shares, this unwraps neither the masking keys nor any key that they protect."""
     source = BackupSource(options)
     backup, content = source.newest.file, source.newest.content
     is_decrypted = bool(options.decrypt or options.shares_file)
@@ -297,6 +298,7 @@ def verify(options: argparse.Namespace, output: Output) -> None:
 
 
 def restore(options: argparse.Namespace, output: Output) -> None:
+    """Before it creates the member, this checks the shares, the backup, and the kind of the member's key storage."""
     if options.node or options.az or options.address or options.seal or options.kmip_address:
         options.s3_url, options.env_file = None, options.bucket_file  # The new member's backups need them too.
         generate_files(options, output)

@@ -8,6 +8,8 @@ region's state (`recovery_wraps.py`).
     private key        = HKDF-SHA-256(secret, salt, info = b"key pair"), 96 bytes: as in `Entropy.new_wrap_key_pair`
     authentication key = HKDF-SHA-256(secret, salt, info = b"authentication"), 32 bytes
 
+The key pair is a hybrid of X25519 and ML-KEM-768, because a backup may be kept for decades.
+
 Anybody can encrypt to the public key. The authentication key lets a restore verify that a backup is the region's own,
 and not a forgery with which an attacker would get applications to encrypt under keys that they know.
 """

@@ -3,6 +3,9 @@
 The client chooses what a handshake costs the server, by its key exchange group and its certificates, and it needs no
 credentials to do so. So only steps that are known to be short run on the event loop, for a bounded share of its time.
 All others run in a thread, where OpenSSL releases the GIL.
+
+A connection that waits for its turn with a ClientHello of up to 4 KiB takes about 17 KiB of memory. It counts towards
+the port's limit on all connections, but not towards the limit on half-open connections.
 """
 
 import operator

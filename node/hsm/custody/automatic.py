@@ -367,6 +367,7 @@ class AutomaticBackups:
         peers = self._state.others()
         try:
             # A second clock must agree, or one that jumps ahead would delete the whole history.
+            # An idle peer stores a backup only daily, so a deletion can be a day late.
             theirs = [each.time_s for node in peers for each in (await self._list(store, node))[-1:]]
             now_s = min(self._environment.clock.wall() / SECOND, max(theirs, default=0))
             for node in sorted(self._state.members().keys() - peers.keys()):

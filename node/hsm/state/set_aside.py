@@ -6,6 +6,9 @@ on a node that has since been removed.
 
 Keys that were set aside are therefore neither served nor destroyed until the officer decides. Other updates are undone,
 and listed so that the officer can repeat them.
+
+An attacker with the old masking keys may know the material of a key that was set aside. Keeping that material doesn't
+displace newer material, because a key encrypts only with its newest version.
 """
 
 from collections.abc import Callable, Collection, Iterator

@@ -3,7 +3,7 @@
 An owner must be able to log in, find a grant and revoke it, because its grantees' calls are charged to themselves and
 go on. Almost any write can revoke something, so the whole control plane stays open. Each principal has its own
 allowance, so a thief or a retrying application can't use up an administrator's. It is small: with the largest records,
-one principal adds about 100 MB a day.
+one principal adds about 100 MB a day. These calls' records may exceed the spool's limits.
 """
 
 from typing import Final

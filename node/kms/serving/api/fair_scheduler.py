@@ -6,6 +6,9 @@ for `TURN_SECONDS` in a turn, no further handler starts. The rest wait in per-ac
 round-robin, one piece of work each. So an account with many requests mostly waits for its own. Expensive requests are
 also rate limited (`cpu_debts.py`).
 
+A piece of work is a control-plane handler, one request at the AWS API, or a batch at the native API. While nothing is
+queued, scheduling costs two clock readings for each socket read.
+
 trio doesn't signal the start of a turn. So the time budget is reset whenever the loop must have turned since the last
 reset: when a driver (see below) is resumed, or when the first connection in the budget brings more work. The latter can
 happen in the middle of a turn, which then lasts up to twice as long.

@@ -1,7 +1,8 @@
 """Lets requests at the AWS API wait for a lease that has just ended, as it may during a change of leader.
 
 AWS's SDKs know one address and retry briefly: botocore makes three attempts, with at most 0.15 s of pauses. An election
-takes longer. `KeyClient` retries at every node until its deadline, so the native API refuses at once.
+takes longer. `KeyClient` retries at every node until its deadline, so the native API refuses at once. Pipelined
+requests at the AWS API don't wait either.
 
 A request waits before it is authenticated. Without a lease, the state may be stale and cluster time unknown (rule L3).
 """

@@ -91,7 +91,7 @@ class LoginHandshake:
 
         Raises UnrecognizedClientException for an unknown access key and InvalidSignatureException for a wrong proof. If
         `is_current` is False, the applied state may be stale, so both become KeyUnavailableException: another node may
-        know the key.
+        know the key. A known access key can still log in, so that an operator can get the node's status.
         """
         if self._hello is None or self._challenge is None:
             raise FrameMalformed("a proof before Hello")

@@ -9,6 +9,9 @@ the limit on a connection's requests in flight slows its client down.
 
 A batch's requests whose deadlines pass while they wait are refused in any case, because nobody awaits their results
 (`MissedDeadlines`).
+
+The AWS API sheds no load, because a refusal would cost about half as much as a result there. Its requests wait, one
+for each of the account's connections.
 """
 
 from dataclasses import dataclass
