@@ -2,6 +2,8 @@
 
 A month needs an inventory from before its start, and the writes since. A restore may undo that inventory, so each
 stretch of the month between restores has its own. Later records matter only if there is no earlier inventory.
+
+So if the record of a key's creation, rotation or deletion is lost, the next month's bill is right again.
 """
 
 import heapq

@@ -2,6 +2,8 @@
 
 It must never harm the node. So each connection is limited to one small request and a short time, metrics are rendered
 off the event loop and cached for a second, and a node whose port is in use runs without it.
+
+The port ignores a PROXY header from any source, because AWS's Network Load Balancer sends one with its health checks.
 """
 
 from collections.abc import Iterable

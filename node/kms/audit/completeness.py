@@ -18,7 +18,11 @@ writes, and packing waits up to 30 s for idle time."""
 
 
 def completeness(state: StateReader, region: RegionRecord, now: ClusterTime) -> Completeness:
-    """Call it before listing the files: a report vouches only for listings that begin after it."""
+    """Call it before listing the files: a report vouches only for listings that begin after it.
+
+    A node that stopped cleanly has delivered everything, and limits no search. If it restarts after a long stop, it may
+    count as overdue until its first delivery.
+    """
     members, gaps, serving = list(load_members(state)), list[Gap](), list[tuple[int, str]]()
     for member in members:
         spool = load_spool(state, member.node)

@@ -8,6 +8,9 @@ secrets under it, and at least ten minutes later retires the old one (`RetireDom
 At most four generations are in use, so a fifth retires the oldest early. A retirement invalidates the pagination
 markers and the remembered credentials of retried requests that the generation protected.
 
+Removing a node starts a rotation, so that whoever gets its machine can't decrypt key material that is generated later,
+or a later copy of another node's disk. With its disk and its seal, they still get all material that the node held.
+
 A node's certificates last 10 years. It renews them after 5, and when a CA gets a new key, so a node that was offline
 for up to ten years can rejoin if one of its peers remains. Peers accept certificates from the `peer` CA's former key
 for 30 days, or while a node lacks a new one. That only lets an excluded node learn why: peers pin each other's keys.
