@@ -27,9 +27,9 @@ help: ## list these targets
 PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder $(TEST_OPTIONS)
 PLANTED = $(BIN)/python -m keycluster.simulations.planted --jobs 2
 
-# Slow tests wait for more than half of their time, so five files at a time keep two cores busy. Nightly and full-size
-# ones load the machine, and with as many at a time their processes would miss deadlines.
-WORKERS ?= 5
+# Slow tests wait for about half of their time, so four files at a time keep two cores busy. With five, nodes on a slow
+# machine lose their leases. Nightly and full-size tests load the machine more, so fewer of them run at a time.
+WORKERS ?= 4
 
 test: $(INSTALLED) ## run the quick tests
 	$(PYTEST) --numprocesses 2 --tier quick
