@@ -5,7 +5,7 @@ write: by the newest log entry that it reflects. Only the last part gives the nu
 inventory that lacks any. So nothing about inventories is replicated: a new leader just takes another one.
 
 The leader takes one after midnight UTC, and a new leader once its node has run for ten minutes. An account whose share
-of the spool is full gets none that day.
+of the spool is full gets none that day. The parts have no `resources`, so a search for a key doesn't return them.
 """
 
 from itertools import count

@@ -1,4 +1,7 @@
-"""Tests a plan before any of it is written. It adds to the start-up checks those that only a new node needs."""
+"""Tests a plan before any of it is written. It adds to the start-up checks those that only a new node needs.
+
+If a test fails, `setup` has left only a probe object in the bucket, and the node's user with its empty directories.
+"""
 
 import ipaddress
 import os
