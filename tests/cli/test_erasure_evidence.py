@@ -12,6 +12,7 @@ import trio
 from keycluster.cli import main as cli_main
 from keycluster.cli.backup import backup_commands
 from keycluster.cli.backup.take_back import command
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.node.common.system.environment import real_environment
@@ -265,6 +266,11 @@ async def test_an_erased_accounts_export_has_the_signed_evidence_also_after_a_re
     async def export(node, folder, trail):
         """A record from before a jump of the clocks can arrive after the digest. It is late until the next one."""
         duties = scene.region.node(node).duties
+
+        async def all_writes_have_records():  # The leader records the erasure only after `STAND_IN_AFTER_S`.
+            return not scene.view().scan(Table.CHANGES, after=None, limit=1)
+
+        await until(all_writes_have_records, seconds_max=60, every=0.2)
         for _ in range(20):
             assert await duties.flush_audit()
             assert await duties.signer.announcements.tell()
@@ -294,9 +300,8 @@ async def test_an_erased_accounts_export_has_the_signed_evidence_also_after_a_re
     assert cli_main.main(["account", "verify-export", f"{tmp_path}/first", "--public-key", key, "--json"]) == 0
     statement = json.loads(capsys.readouterr().out)["statement"]
     assert (statement["State"], statement["Erasure"]["IsGoneFromRegion"]) == ("Closed", True)
-    assert (
-        cli_main.main(["audit", "query", f"{tmp_path}/first", "--operation", "EraseAccount"]) == 1
-    )  # No region's trail.
+    # The search is incomplete, because an export lacks the region's trail.
+    assert cli_main.main(["audit", "query", f"{tmp_path}/first", "--operation", "EraseAccount"]) == 1
     assert "EraseAccount" in capsys.readouterr().out
 
 
