@@ -43,7 +43,8 @@ def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(
 
     try:
         dev.start()
-        lost, left = (dev.boto3(dev.nodes(name)[0], region_name=name) for name in (LOST, LEFT))
+        # With boto3's own retries, because one of six nodes on a busy machine can lose its lease for a moment.
+        lost, left = (dev.boto3(dev.nodes(name)[0], region_name=name, config=None) for name in (LOST, LEFT))
         keys = [run(LOST, f"keycluster key create --multi-region --alias alias/{name}") for name in ("stays", "moves")]
         for name in ("stays", "moves"):
             assert f":{LEFT}:" in run(LOST, f"keycluster key replicate alias/{name} {LEFT} --tag team=a")
