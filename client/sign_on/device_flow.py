@@ -16,7 +16,7 @@ INTERVAL_S: Final = 5.0
 INTERVAL_S_MIN: Final = 1.0
 WAIT_S_MAX: Final = 1_800.0
 FAILED_POLLS_MAX: Final = 3
-"""In a row. A single lost response shouldn't make the person start again."""
+"""The limit on consecutive failures. A single lost response shouldn't make the person start again."""
 EXPIRED_TEXT: Final = "the code has expired before the sign-on was finished: run `keycluster login` again"
 
 

@@ -79,9 +79,9 @@ class Session(WithSecrets, frozen=True, kw_only=True):
     name: str
     account: str
     arn: str | None = None
-    """Of a role's session."""
+    """The session's ARN, if it is a role's session."""
     binding: str | None = None
-    """Of an operator's session."""
+    """The name of the binding, if the session is an operator's."""
 
     @property
     def credentials(self) -> Credentials:

@@ -17,7 +17,7 @@ from keycluster.host.dialling.proxy import Proxy
 from keycluster.host.dialling.resolver import LOOKUP_S_MAX, RESOLVER
 
 REQUEST_S_MAX: Final = 10.0
-"""For a whole request, after its host name has been resolved."""
+"""The timeout of a whole request, which starts after its host name has been resolved."""
 RESPONSE_BYTES_MAX: Final = 1 << 20
 _CERTIFICATE_DATE_ERRORS: Final = (9, 10)
 """OpenSSL's codes for a certificate that isn't valid yet, and for one that has expired."""

@@ -249,12 +249,12 @@ class CertificateProof(Shape, frozen=True, kw_only=True):
     """It is a secret for five minutes, during which its holder can start sessions."""
 
     certificate: CertificateData
-    """In DER, like the intermediates."""
+    """The certificate and the intermediates are in DER."""
     intermediates: Annotated[tuple[CertificateData, ...], Length(0, INTERMEDIATES_MAX)] = ()
     signed_at: int
-    """In Unix seconds."""
+    """The time of the signature, in Unix seconds."""
     signature: Annotated[bytes, Length(1, 1_024)]
-    """Of `signed_message`, with SHA-256: RSA with PKCS #1 v1.5, or ECDSA in DER."""
+    """The signature of `signed_message`, with SHA-256: RSA with PKCS #1 v1.5, or ECDSA in DER."""
 
 
 class CreateSessionRequest(Shape, frozen=True, kw_only=True):

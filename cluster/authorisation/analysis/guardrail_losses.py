@@ -91,7 +91,7 @@ _KNOWN_OF_CALLER: Final = {
     "provider": _OF_IDENTITY | {"aws:FederatedProvider"},
     **dict.fromkeys(("role", "session", "service", "external"), _OF_IDENTITY),
 }
-"""By the candidate's type. The other types stand for many principals."""
+"""The condition keys that are known for each type of candidate. The other types stand for many principals."""
 _KNOWN_OF_RESOURCE: Final = {
     "key": frozenset({"aws:ResourceTag", "kms:MultiRegionKeyType"}),
     "role": frozenset({"aws:ResourceTag", "iam:ResourceTag"}),

@@ -34,7 +34,7 @@ class SetGuardrail(Body, frozen=True, tag=135):
 
     policy: str | None
     losses: Annotated[str, Since(features.GUARDRAIL_CHANGES.since)] = ""
-    """For the officers: the access that it would end, in lines. The proposer finds it, because that takes seconds."""
+    """Lines that tell the officers which access would end. The proposer computes them, because that takes seconds."""
 
 
 class ResetKeyPolicy(Body, frozen=True, tag=136):

@@ -37,7 +37,7 @@ class Bundle(Record, frozen=True):
 
 
 class Revocations(Record, frozen=True):
-    """What a verified CRL says."""
+    """The content of a verified CRL."""
 
     issuer: str
     issued: ClusterTime

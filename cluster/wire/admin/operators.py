@@ -99,7 +99,7 @@ class Person(Shape, frozen=True, kw_only=True):
     issuer: str
     subject: str
     name: str | None = None
-    """From the latest token. Two people can have the same name."""
+    """The name in the person's latest identity token. Two people can have the same name."""
     bindings: tuple[str, ...] = ()
     """The names of the bindings that the person has used, including removed ones."""
     last_login: UnixSeconds | None = None

@@ -212,9 +212,9 @@ class CallRate(Shape, frozen=True, kw_only=True):
     name: str
     """An account's id, or a caller's ARN without the name of its session."""
     calls_per_second: float
-    """In the last 5 to 10 seconds."""
+    """The rate of the last 5 to 10 seconds."""
     calls: int
-    """In the last 5 minutes, as is `throttled`."""
+    """This and `throttled` count the calls of the last 5 minutes."""
     throttled: int
     """Counted only for owners."""
     account_name: str | None = None

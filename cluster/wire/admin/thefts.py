@@ -112,12 +112,12 @@ class TheftItem(Shape, frozen=True, kw_only=True):
     status: str
     """A `TheftItemStatus`."""
     advice: str | None = None
-    """What to do about it."""
+    """Advice on how to deal with the item."""
     principal: str | None = None
     """The ARN to which an access key belongs."""
     key_material_id: str | None = None
     last_used: UnixSeconds | None = None
-    """Of the material, or of a user's access key."""
+    """The last use of the material, or of a user's access key."""
     is_recently_used: bool | None = None
     """Whether disabling the material needs `includes_recently_used`."""
     is_disabled_by_operator: bool | None = None

@@ -34,7 +34,7 @@ class _Total:
 class KeyTotals:
     def __init__(self) -> None:
         self.totals = defaultdict[tuple[str, str, str], _Total](_Total)
-        """By the key's account, id and region."""
+        """Each key's total, by its account, id and region."""
         self.keyless = 0
         """The number of calls whose records name no key."""
 

@@ -16,7 +16,7 @@ _RE_ENCRYPT: Final = "ReEncrypt"
 
 
 class SeenReEncrypts:
-    """For events in time order. Both records of a call have the same time and `sharedEventID`."""
+    """Needs events in time order. Both records of a call have the same time and `sharedEventID`."""
 
     def __init__(self) -> None:
         self._time = 0.0

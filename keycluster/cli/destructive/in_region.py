@@ -306,7 +306,7 @@ async def _leave_organisation(client: KeyClient, options: _Options) -> Impact:
 
 
 async def _with_custody_undo(client: KeyClient, options: _Options, impact: Impact) -> Impact:
-    """For a step whose undo affects custody, although the step itself doesn't."""
+    """Adjusts the impact of a step whose undo affects custody, although the step itself doesn't."""
     if impact.undo_command and not await may_affect_custody(client, options):
         return replace(impact, undo_endpoints="FILE_WITH_SCOPE_ALL")
     return impact

@@ -62,7 +62,7 @@ _KEY_VARIABLES: Final = {
     "AWS_SECRET_ACCESS_KEY": "SecretAccessKey",
     "AWS_SESSION_TOKEN": "SessionToken",
 }
-"""With their names in the output of a `credential_process`."""
+"""Each variable has its name in the output of a `credential_process`."""
 _PROFILE_SETTINGS: Final = {
     "AWS_REGION": "region",
     "AWS_ENDPOINT_URL": "endpoint_url",

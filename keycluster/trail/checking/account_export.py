@@ -83,7 +83,7 @@ def _covers(removal_note: bytes, account: str) -> bool:
 
 
 def encode_sums(hashes: Mapping[str, str]) -> bytes:
-    """In the format of `sha256sum`."""
+    """Encodes the hashes in the format of `sha256sum`."""
     return "".join(f"{hashes[name]}  {name}\n" for name in sorted(hashes)).encode()
 
 

@@ -14,7 +14,7 @@ class Version(NamedTuple):
     name: str
     id: str
     modified: str
-    """In ISO 8601, so that it sorts."""
+    """The time is in ISO 8601, so that its text sorts in time order."""
     is_hidden: bool
 
 

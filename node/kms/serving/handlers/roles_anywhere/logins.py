@@ -53,7 +53,7 @@ def known_time(call: Invocation) -> ClusterTime:
 
 
 def check_supported(call: Invocation) -> None:
-    """For handlers that look an anchor up. In an older region they would only report that it doesn't exist."""
+    """Refuses the call in an older region, where a handler would only report that the anchor doesn't exist."""
     if call.node.region_record.version < features.CERTIFICATE_LOGINS.since:
         raise UnsupportedOperationException(NOT_YET_TEXT)
 
