@@ -23,6 +23,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import psutil
 
@@ -74,6 +75,7 @@ class Pod:
         self.name, self.address = resource["metadata"]["name"], f"{NETWORK}.{number}"
         self._directory = runner.directory / resource["metadata"]["uid"]
         self._directory.mkdir()
+        self._memory = TemporaryDirectory(dir="/dev/shm")
         self._network = Network()
         runner.switch.ip(f"link add port{number} up master bridge type veth peer name eth0 netns {self._network.pid}")
         self._network.ip("link set eth0 up", f"addr add {self.address}/24 dev eth0")
@@ -163,6 +165,7 @@ class Pod:
         finally:
             self.process.kill()
             self._network.close()
+            self._memory.cleanup()
 
     def _first_process(self):
         while not (children := psutil.Process(self.process.pid).children()):
@@ -213,7 +216,9 @@ class Pod:
 
     def _volume(self, volume):
         path = self._directory / volume["name"]
-        if "persistentVolumeClaim" in volume:
+        if volume.get("emptyDir", {}).get("medium") == "Memory":  # A restore refuses a seal on the data's disk.
+            path = Path(self._memory.name, volume["name"])
+        elif "persistentVolumeClaim" in volume:
             claim = self._runner.get("persistentvolumeclaims", volume["persistentVolumeClaim"]["claimName"])
             path = self._runner.directory / claim["spec"]["volumeName"]
         path.mkdir(exist_ok=True)
