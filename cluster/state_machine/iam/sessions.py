@@ -260,12 +260,26 @@ def _find_session(transition: Transition, access_key_id: str) -> tuple[str, Acce
             if owner is None or transition.version < features.IMPLICIT_TAG_CONDITIONS.since
             else identity_values(owner)
         )
-        transition.authorise_on(arn, _REVOKE, values)
+        _authorise_revocation(transition, access_key_id, arn, values)
         return arn, session
-    transition.authorise_on(f"arn:{partition}:iam::{account}:role/", _REVOKE)
+    _authorise_revocation(transition, access_key_id, f"arn:{partition}:iam::{account}:role/", NO_VALUES)
     raise NoSuchEntityException(
         f"The account has no session with the access key id {access_key_id}. It may have expired or been revoked."
     )
+
+
+def _authorise_revocation(transition: Transition, access_key_id: str, arn: str, values: Values) -> None:
+    """The usual denial names its resource. Any user who has seen a session's id would learn from it whose that is."""
+    try:
+        transition.authorise_on(arn, _REVOKE, values)
+    except AccessDeniedException as named:
+        hidden = AccessDeniedException(
+            f"User: {transition.subject.principal.arn} is not authorized to perform: {_REVOKE} on the role or user of "
+            f"the session {access_key_id}",
+            until=(features.HIDDEN_SESSION_OWNERS.since, named.message_in(transition.version)),
+        )
+        hidden.denial = named.denial
+        raise hidden from None
 
 
 def revocable_session(

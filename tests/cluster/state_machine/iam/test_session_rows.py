@@ -103,6 +103,18 @@ def test_deregistering_an_issuer_revokes_its_sessions_and_replacing_its_keys_doe
     assert not any(map(machine.works, chain))
 
 
+@pytest.mark.parametrize(("version", "is_hidden"), [(7, False), (8, True)])
+def test_a_denied_revocation_reveals_nothing_about_the_session(version: int, is_hidden: bool) -> None:
+    """Version 7 keeps its message, because the replicated state has it."""
+    machine = SessionMachine(version=version)
+    live, absent = machine.assume("b", machine.traveller("bob")).access_key_id, "ASIA" + "A" * 16
+    about_live, about_absent = (
+        machine.refusal(RevokeRoleSessions("", one), caller=machine.alice)[1].replace(one, "ID")
+        for one in (live, absent)
+    )
+    assert ("role/b" not in about_live, about_live == about_absent) == (is_hidden, is_hidden)
+
+
 def test_revoking_needs_the_permission_on_the_sessions_role() -> None:
     machine = SessionMachine()
     bob = machine.traveller("bob")
