@@ -7,8 +7,9 @@ import shlex
 
 import pytest
 
-from keycluster import Credentials, KeyClient
+from keycluster import Credentials
 from keycluster.cli.tree import build_parser
+from keycluster.client.region import Region
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from tests.support.console.crawler import HOSTILE, MARK, ROUTES, crawl, fill_account, route_of
@@ -105,16 +106,16 @@ def test_every_link_form_and_command_names_its_region(read_views):
 
 @pytest.mark.nightly
 def test_reading_pages_and_reviews_changes_nothing(full, monkeypatch):
-    """Links lead to every kind of review, so this also runs their plans."""
-    called, real = set(), KeyClient._call
+    """Links lead to every kind of review, whose writes must reach the region only inside SimulateRequests."""
+    called, real = set(), Region.call
 
-    def recording(client, operation, request, timeout):
-        called.add(operation.name)
-        return real(client, operation, request, timeout)
+    def recording(region, operation, *arguments, **options):
+        called.add(operation.name.rpartition("/")[2])  # A read of another account has its id in front.
+        return real(region, operation, *arguments, **options)
 
-    monkeypatch.setattr(KeyClient, "_call", recording)
+    monkeypatch.setattr(Region, "call", recording)
     list(crawl(full.log_in(full.operator.root), write=False))
-    assert {"DescribeKey", "iam:GetUser"} <= called
+    assert {"DescribeKey", "iam:GetUser", "SimulateRequests"} <= called
     assert [name for name in called if OPERATIONS[name].plane is Plane.WRITE] == []
 
 
