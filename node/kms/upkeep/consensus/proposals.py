@@ -254,7 +254,7 @@ class Proposals:
             remedy = f"send the request to {core.leader}" if core.leader else "there is none now, so retry later"
             raise ConflictException(f"This node is not the leader; {remedy}.")
         target = to or best_successor(core, now)
-        if target is None or not core.membership.is_voter(target):
+        if target is None or target not in core.membership.voters:  # The core refuses a departing voter too.
             reason = "no other voter is available" if target is None else f"{target} is not a voter"
             raise ValidationException(f"Can't transfer leadership: {reason}.")
         if target == self._node:

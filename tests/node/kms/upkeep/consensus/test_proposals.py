@@ -1,7 +1,6 @@
 """The path of a command to its outcome, with a scripted replica."""
 
 from collections.abc import Sequence
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -15,14 +14,19 @@ from keycluster.cluster.consensus.replica import Replica
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import HandingOver, NotLeader, ProposalsFull
-from keycluster.cluster.raft.messages import Entry, EntryKind
+from keycluster.cluster.raft.messages import Entry, EntryKind, Membership
 from keycluster.cluster.schema.commands import Caller, CommandBody, Outcome, encode_command
 from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion, UpdateKeyDescription
 from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
 from keycluster.cluster.schema.records import Table, encode_record
 from keycluster.cluster.schema.region.access_keys import DeactivateAccessKey
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, Instant, KeyId, LogIndex, NodeId, Term, WallTime
-from keycluster.cluster.wire.errors import ConflictException, LimitExceededException, ThrottlingException
+from keycluster.cluster.wire.errors import (
+    ConflictException,
+    LimitExceededException,
+    ThrottlingException,
+    ValidationException,
+)
 from keycluster.node.common.system.environment import RealClock, RealEntropy
 from keycluster.node.common.system.suspension import SUSPENDED_NS_MAX, WatchedClock
 from keycluster.node.kms.upkeep.consensus import proposals as module
@@ -42,7 +46,7 @@ class ScriptedCore(RaftCore):
 
     leader: NodeId | None = None
     term = Term(1)
-    membership = SimpleNamespace(is_voter=lambda node: True)
+    membership = Membership(voters=(ME, N2), outgoing=(ME, N2, N3))
 
     def __init__(self) -> None:
         pass
@@ -355,6 +359,12 @@ async def test_a_second_transfer_is_told_of_the_first(bench: Bench) -> None:
     bench.replica.refusal = HandingOver("to n2")
     with pytest.raises(ConflictException, match="leadership is already being transferred to n2"):
         bench.proposals.transfer_leadership(N2)
+
+
+async def test_a_departing_voter_cannot_become_the_leader(bench: Bench) -> None:
+    bench.lead(ME, 1)
+    with pytest.raises(ValidationException, match="n3 is not a voter"):
+        bench.proposals.transfer_leadership(N3)
 
 
 @pytest.mark.parametrize("refusal", [HandingOver("to n2"), NotLeader(None), NoClusterTime("no clocks")])
