@@ -45,6 +45,7 @@ def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(
         dev.start()
         # With boto3's own retries, because one of six nodes on a busy machine can lose its lease for a moment.
         lost, left = (dev.boto3(dev.nodes(name)[0], region_name=name, config=None) for name in (LOST, LEFT))
+        once = dev.boto3(dev.nodes(LEFT)[0], region_name=LEFT)  # Decrypt must survive the loss without a retry.
         keys = [run(LOST, f"keycluster key create --multi-region --alias alias/{name}") for name in ("stays", "moves")]
         for name in ("stays", "moves"):
             assert f":{LEFT}:" in run(LOST, f"keycluster key replicate alias/{name} {LEFT} --tag team=a")
@@ -58,14 +59,14 @@ def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(
         for node in dev.nodes(LOST):
             dev.kill_node(node.id, LOST)
 
-        assert [left.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in blobs] == [b"secret"] * 4
+        assert [once.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in blobs] == [b"secret"] * 4
         assert run(LEFT, promote) == f"arn:aws:kms:{LEFT}:123456789012:key/{keys[0]} is the primary"
         rotate(left, keys[0])
         left.rotate_key_on_demand(KeyId=keys[1])
         assert "waiting for replicas" in run(LEFT, f"keycluster key describe {keys[1]}")
         run(LEFT, drop)
         rotate(left, keys[1])
-        assert [left.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in blobs] == [b"secret"] * 4
+        assert [once.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in blobs] == [b"secret"] * 4
 
         def recorded(name):
             files = (dev.folder / "objects").rglob(f"*_CloudTrail_{LEFT}_*.json.gz")

@@ -74,6 +74,8 @@ MEMORY_SLACK_BYTES = 24 << 20
 """Allocators and caches fill up once. Ten thousand leaks of a few KiB each would exceed this."""
 WARM_UP_SHARE = 5  # One in this many inputs is sent before memory is first measured.
 ANSWER_S_MAX = 10.0
+REPEATED_MAX = 3 * WORKERS
+"""Each worker may meet three lapses of the lease."""
 MAKES = "CreateKey"
 """Almost any map would create a key, so this operation gets odd fields only together with an invalid one."""
 
@@ -123,6 +125,19 @@ class Fuzzed:
     key: str
     blob: bytes
     answers: Counter[str] = field(default_factory=Counter)
+    repeated: int = 0
+
+    async def count_answer(self, ask: Callable[[], Awaitable[str]]) -> None:
+        """Repeats a request while the node has no lease, which happens if other tests starve it of CPU time.
+
+        A timeout that recurs is counted in the end, and `REPEATED_MAX` limits the inputs that had a single one.
+        """
+        deadline, attempts = trio.current_time() + ANSWER_S_MAX, 1
+        while (answer := await ask()).endswith("DependencyTimeoutException") and trio.current_time() < deadline:
+            attempts += 1
+            await trio.sleep(0.1)
+        self.repeated += attempts > 1
+        self.answers[answer] += 1
 
     async def send_all(self, count: int, send: Callable[[Garbage], Awaitable[None]], *, seed: int) -> None:
         left = iter(range(count))
@@ -161,19 +176,9 @@ async def fuzzed(region: DevRegion, name: str) -> AsyncIterator[Fuzzed]:
     assert "connection failed" not in said, said[-3000:]
     assert "level=error" not in said, said[-3000:]
     assert honest.failed == []
+    assert target.repeated <= REPEATED_MAX
     assert honest.busiest_ms < STALL_CPU_MS_MAX
     assert honest.slowest_s < STALL_S_MAX
-
-
-async def with_a_lease(ask: Callable[[], Awaitable[str]]) -> str:
-    """Repeats a request while the node has no lease, which happens if other tests starve it or its leader of CPU time.
-
-    A timeout that the input causes recurs, and is returned in the end.
-    """
-    deadline = trio.current_time() + ANSWER_S_MAX
-    while (answer := await ask()).endswith("DependencyTimeoutException") and trio.current_time() < deadline:
-        await trio.sleep(0.1)
-    return answer
 
 
 async def state_of(client: KeyClient) -> list[tuple[str, str]]:
@@ -283,7 +288,7 @@ class NativeFuzz:
         request = encode_requests([Request(7, operation, 5_000, None, Raw(content or b"\xc0"))])
         if garbage.choice.random() < 0.15:
             request = garbage.framed(garbage.choice.choice((garbage.mutated(request[4:]), garbage.msgpack())))
-        self._target.answers[await with_a_lease(partial(self._ask, garbage, request))] += 1
+        await self._target.count_answer(partial(self._ask, garbage, request))
 
     async def _ask(self, garbage: Garbage, request: bytes) -> str:
         stream, splitter = self._logged_in.pop(id(garbage), None) or await self._log_in()
@@ -391,8 +396,7 @@ class AwsFuzz:
             self._target.answers["no HTTP"] += 1
         else:
             body = msgspec.json.encode(garbage.value_for(real)) if operation == MAKES else garbage.request_body(real)
-            answer = await with_a_lease(partial(self._ask, garbage, self._signed(operation, body)))
-            self._target.answers[answer] += 1
+            await self._target.count_answer(partial(self._ask, garbage, self._signed(operation, body)))
 
     def _signed(self, operation: str, body: bytes) -> bytes:
         request = AWSRequest(
