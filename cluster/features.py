@@ -282,7 +282,7 @@ WITHDRAWN_USER_KEYS: Final = Feature(8)
 """DeactivateAccessKey names the user of an access key that it deletes, and the region remembers the latest 64 such ids.
 """
 HIDDEN_SESSION_OWNERS: Final = Feature(8)
-"""A denial of RevokeRoleSessions doesn't name the session's role or user, or reveal whether the session exists."""
+"""A denial of RevokeRoleSessions doesn't name the session's role or user, and reads the same for an absent one."""
 GUARDED_LOGINS: Final = Feature(8, fix="the guardrail decides logins by their tokens' claims")
 """The guardrail sees an identity token's issuer, subject and audience when it decides the login."""
 GUARDED_REPLICAS: Final = Feature(8, fix="the guardrail and suspensions decide arriving replicas and primaries")

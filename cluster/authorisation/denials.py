@@ -5,6 +5,8 @@ its tags. Only callers of the resource's account are told the cause (security.md
 holds for the guardrail, and for a suspension, except for `OwnerSuspended` (account rule A9).
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from keycluster.cluster import features
@@ -48,6 +50,26 @@ def denial(request: AccessRequest, decision: Decision, *, is_trusted: bool = Fal
     error = _worded(request, decision)
     error.denial = _cause(request, decision, is_trusted=is_trusted)
     return error
+
+
+@contextmanager
+def owner_hidden(principal: str, action: str, access_key_id: str) -> Iterator[None]:
+    """Rewords a denial on the role or user that has this access key or session.
+
+    The usual denial names its resource and its cause. Any user who has seen the id would learn whose it is, and whether
+    it still exists.
+    """
+    try:
+        yield
+    except AccessDeniedException as named:
+        since = features.HIDDEN_SESSION_OWNERS.since
+        hidden = AccessDeniedException(
+            f"User: {principal} is not authorized to perform: {action} on the role or user that has the access key "
+            f"{access_key_id}. The call's audit record gives the cause.",
+            until=(since, named.message_in(since - 1)),
+        )
+        hidden.denial = named.denial
+        raise hidden from None
 
 
 def _worded(request: AccessRequest, decision: Decision) -> AccessDeniedException:

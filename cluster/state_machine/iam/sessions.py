@@ -13,7 +13,7 @@ from msgspec import structs
 
 from keycluster.cluster import features
 from keycluster.cluster.authorisation.assuming import decide_on_role, values_of_assuming
-from keycluster.cluster.authorisation.denials import denial
+from keycluster.cluster.authorisation.denials import denial, owner_hidden
 from keycluster.cluster.authorisation.guardrail import guardrail_of
 from keycluster.cluster.authorisation.principals import Subject, token_context, token_subject
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Sender, Values, context_of
@@ -248,6 +248,7 @@ def _find_session(transition: Transition, access_key_id: str) -> tuple[str, Acce
     """Returns the ARN of a session's role, user or root, and the session, if the caller may revoke it."""
     state, partition, account = transition.state, transition.region.partition, transition.caller.account
     session = revocable_session(state, transition.caller, access_key_id, transition.now, transition.version)
+    hidden = owner_hidden(transition.caller.principal, _REVOKE, access_key_id)
     if session is not None:
         owner = owner_of(state, session)
         arn = session.principal if owner is None else holder_arn(partition, owner)
@@ -260,26 +261,14 @@ def _find_session(transition: Transition, access_key_id: str) -> tuple[str, Acce
             if owner is None or transition.version < features.IMPLICIT_TAG_CONDITIONS.since
             else identity_values(owner)
         )
-        _authorise_revocation(transition, access_key_id, arn, values)
+        with hidden:
+            transition.authorise_on(arn, _REVOKE, values)
         return arn, session
-    _authorise_revocation(transition, access_key_id, f"arn:{partition}:iam::{account}:role/", NO_VALUES)
+    with hidden:
+        transition.authorise_on(f"arn:{partition}:iam::{account}:role/", _REVOKE)
     raise NoSuchEntityException(
         f"The account has no session with the access key id {access_key_id}. It may have expired or been revoked."
     )
-
-
-def _authorise_revocation(transition: Transition, access_key_id: str, arn: str, values: Values) -> None:
-    """The usual denial names its resource. Any user who has seen a session's id would learn from it whose that is."""
-    try:
-        transition.authorise_on(arn, _REVOKE, values)
-    except AccessDeniedException as named:
-        hidden = AccessDeniedException(
-            f"User: {transition.subject.principal.arn} is not authorized to perform: {_REVOKE} on the role or user of "
-            f"the session {access_key_id}",
-            until=(features.HIDDEN_SESSION_OWNERS.since, named.message_in(transition.version)),
-        )
-        hidden.denial = named.denial
-        raise hidden from None
 
 
 def revocable_session(

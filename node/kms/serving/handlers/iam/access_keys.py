@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from keycluster.cluster.authorisation.denials import owner_hidden
 from keycluster.cluster.schema.iam.access_keys import CreateUserAccessKey, DeleteUserAccessKey, UpdateUserAccessKey
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.identities import UserRecord, owner_of
@@ -52,10 +53,11 @@ def get_access_key_last_used(
     view, access_key_id, targets = call.node.view, request.access_key_id, targets_of(call)
     access_key = load_access_key(view, access_key_id)
     owner = None if access_key is None or access_key.account != targets.account else owner_of(view, access_key)
-    if not isinstance(owner, UserRecord) or access_key_id not in owner.access_keys:
-        call.authorise_on(targets.arn("user/"))
-        raise NoSuchEntityException(f"The Access Key with id {access_key_id} cannot be found.")
-    targets.user(owner.name)
+    with owner_hidden(call.caller.principal, call.operation.action, access_key_id):
+        if not isinstance(owner, UserRecord) or access_key_id not in owner.access_keys:
+            call.authorise_on(targets.arn("user/"))
+            raise NoSuchEntityException(f"The Access Key with id {access_key_id} cannot be found.")
+        targets.user(owner.name)
     use = last_use_of(call.node, access_key_id)
     last = iam.AccessKeyLastUsed(service_name=NEVER_USED, region=NEVER_USED)
     if use is not None:

@@ -13,7 +13,7 @@ from typing import Final
 
 from keycluster.cluster.authorisation.assuming import TAG_SESSION
 from keycluster.cluster.authorisation.certificate_logins import SET_SOURCE_IDENTITY
-from keycluster.cluster.authorisation.denials import denial, unseen
+from keycluster.cluster.authorisation.denials import denial, owner_hidden, unseen
 from keycluster.cluster.authorisation.request_context import NO_VALUES, ContextLoader, Values, values_of_key
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
 from keycluster.cluster.authorisation.simulated_request import (
@@ -193,7 +193,8 @@ def _existing_session(
     region, account = call.node.region_record, call.caller.account
     who = find_session(call.node.view, region, now, call.caller, access_key_id)
     arn = f"arn:{region.partition}:iam::{account}:role/" if who is None else who.subject.principal.identity_arn
-    call.authorise_on(arn, _values_of(call, arn))
+    with owner_hidden(call.caller.principal, call.operation.action, access_key_id):
+        call.authorise_on(arn, _values_of(call, arn))
     if who is None:
         raise NoSuchEntityException(
             f"The account has no session with the access key id {access_key_id}. It may have expired or been revoked."

@@ -125,3 +125,23 @@ def test_reads_see_the_tags_of_their_target(node):
 def test_empty_lists_report_a_missing_user(node, operation):
     assert node.call(node.root(OWNER), f"iam:{operation}", UserName="absent").code == MISSING
     assert node.call(node.root(OWNER), f"iam:{operation}").code == ""
+
+
+@pytest.mark.parametrize(
+    ("operation", "field", "more"),
+    [
+        ("iam:GetAccessKeyLastUsed", "AccessKeyId", {}),
+        ("SimulateAccess", "Principal", {"ActionName": "kms:ListKeys"}),
+        ("RevokeRoleSessions", "AccessKeyId", {}),
+    ],
+)
+def test_a_denial_is_the_same_for_an_id_that_exists_and_one_that_does_not(node, operation, field, more):
+    admin = node.admin(OWNER)
+    session = node.ask(admin, "sts:GetSessionToken")["Credentials"]["AccessKeyId"]
+    live = admin.access_key_id if operation.startswith("iam:") else session
+    messages = set()
+    for asked in (live, live[:4] + "A" * 16):
+        call = node.call(node.nobody(OWNER), operation, **{field: asked}, **more)
+        assert call.code == "AccessDeniedException"
+        messages.add(call.answer.error.message.replace(asked, "ID"))
+    assert len(messages) == 1
