@@ -13,6 +13,7 @@ from keycluster.cluster.schema.region.rotation import load_generations
 from keycluster.cluster.types import FIRST_GENERATION, MILLISECOND, SECOND
 from keycluster.node.kms.serving.api.sigv4 import SKEW_MINUTES_MAX
 from keycluster.simulations.checkers.history import Call, History, OutcomeKind
+from keycluster.simulations.region.environment.helpers import HELPER_S
 from keycluster.simulations.region.region import SimRegion
 from keycluster.simulations.region.workload import CALM_CLIENTS, SimWorkload
 
@@ -24,6 +25,8 @@ LOOK_EVERY_S: Final = 0.02
 SOON_NS: Final = 300 * MILLISECOND
 """The latency limit. A write takes a few round trips and syncs, and a first call also a login: some tens of
 milliseconds in all."""
+_SLOW_WORK: Final = ("ImportKeyMaterial", "GetParametersForImport", "CreateKey", "GenerateDataKeyPair")
+"""The beginnings of the names of the operations that may need an account's one thread for `Cost.SECONDS`."""
 _SECRET_WRITES: Final = ("CreateAccessKey", "iam:CreateAccessKey", "sts:AssumeRole", "sts:GetSessionToken")
 """The workload's writes whose stored responses have a sealed secret."""
 
@@ -55,11 +58,22 @@ async def demand_success(region: SimRegion, work: SimWorkload, history: History)
         is_answered = call.kind in (OutcomeKind.OK, OutcomeKind.REFUSED)
         if has_retired and not is_answered and call.operation in _SECRET_WRITES and call.request_id in with_secrets:
             continue  # A burst of rotations may have retired the domain key of its stored response (`RETIRING_NS`).
-        if is_answered and (call.returned_ns or 0) - call.invoked_ns <= SOON_NS:
+        if is_answered and (call.returned_ns or 0) - call.invoked_ns <= SOON_NS + queued_ns_max(call, calls):
             continue
         if not (CALM_CLIENTS.get(call.client) and _times_differ(region)):
             trouble = "takes long" if is_answered else "fails"
             region.checks.found(CHECKER, f"all is well, and this call {trouble}: {call.describe()}")
+
+
+def queued_ns_max(call: Call, calls: Sequence[Call]) -> int:
+    """Returns how long a call may wait for earlier imports at its node, each of which may need a helper process.
+
+    An account's slow work takes turns (`slow_work.py`), so two imports of key pairs at once exceed `SOON_NS`.
+    """
+    if not call.operation.startswith(_SLOW_WORK):
+        return 0
+    imports = (other for other in calls if other.operation == "ImportKeyMaterial" and other.node == call.node)
+    return sum(other.began < call.began < other.ended for other in imports) * round(HELPER_S * SECOND)
 
 
 def _times_differ(region: SimRegion) -> bool:
