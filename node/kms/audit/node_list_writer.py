@@ -38,9 +38,12 @@ class NodeListWriter:
 
     async def update(self) -> None:
         """Raises OSError."""
-        if self._listed is None:
-            self._listed = await self._disk.run(lambda: decode_node_list(self._disk.read(self._path) or b""))
-        listed = _updated(self._listed, self._state())
+        before = self._listed
+        if before is None:
+            before = await self._disk.run(lambda: decode_node_list(self._disk.read(self._path) or b""))
+        listed = _updated(before, self._state())
+        # The first list is written even if it is empty. Otherwise another node's list can name a node that has just
+        # joined while its own is still absent, and a search of their shared directory says that it lacks that node.
         if listed != self._listed:
             await self._disk.run(partial(self._write, listed))
             self._listed = listed
