@@ -1,5 +1,6 @@
 """Whole nodes that stop or are removed: their records are delivered and signed, or `audit verify` reports the gap."""
 
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,6 +26,15 @@ from tests.support.trail.checking.small_trail import records_in
 from tests.support.virtual_time import current_environment
 
 CALLER = Caller(ACCOUNT, "", ACCESS_KEY.access_key_id, 1, "192.0.2.1")
+
+
+def block_store(region, name: str) -> Path:
+    """Puts a file in place of a node's audit store, which has no log files yet."""
+    store = region.data(name) / "objects"
+    assert not (store / "AWSLogs").exists()
+    shutil.rmtree(store)
+    store.write_bytes(b"a file where the directory should be")
+    return store
 
 
 async def start_three(region: RegionInProcess) -> None:
@@ -125,7 +135,7 @@ async def test_node_that_cannot_deliver_leaves_at_the_deadline(tmp_path: Path) -
         await start_three(region)
         leader = await region.leader()
         name = min(set(region.running) - {leader})
-        (region.data(name) / "objects").write_bytes(b"a file where the directory should be")
+        block_store(region, name)
         await answer(region, name, 4)
         delivery = region.node(name).duties.delivery
         assert (await delivery.flush(), await delivery.count_records()) == (False, 4)
@@ -143,8 +153,7 @@ async def test_drained_node_serves_again_while_its_removal_waits(tmp_path: Path)
         await start_three(region)
         leader = await region.leader()
         leaving, failing = sorted(set(region.running) - {leader})
-        blocked = region.data(leaving) / "objects"
-        blocked.write_bytes(b"keeps the node from draining until the other one has failed")
+        blocked = block_store(region, leaving)  # It mustn't drain until the other one has failed.
         await answer(region, leaving, 2)
         await region.remove(leaving, at=leader)
         serves = region.node(leaving).member.consensus.may_serve
