@@ -228,7 +228,7 @@ def test_region_in_use_is_refused_and_not_touched(tmp_path: Path) -> None:
     folder = tmp_path / "region"
     endpoints = folder / "endpoints.json"
     with _keycluster("dev", "--dir", str(folder), "--nodes", "1") as dev:
-        # The node creates `objects` at its first delivery, which mustn't look like a change by the refused command.
+        # The node creates `objects` for its list of nodes, which mustn't look like a change by the refused command.
         _wait_until(dev, lambda: endpoints.exists() and (folder / "objects").exists())
         names, before = sorted(folder.iterdir()), endpoints.stat()
         with _torture(folder, "--time", "1") as process:
