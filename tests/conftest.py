@@ -63,10 +63,12 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    from tests.support import fork_server, full, tiers
+    from tests.support import fork_server, full, tiers, timing
 
     is_slow = tiers.tier_of(item) is tiers.Tier.SLOW
     fork_server.use(is_slow and not full.FULL and not item.get_closest_marker("cold_start"))
+    # The file decides, because its tests share regions.
+    timing.is_long = not full.FULL and not item.getparent(pytest.Module).get_closest_marker("product_timing")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -17,6 +17,8 @@ from tests.support.programs import prefix_of, program
 from tests.support.region.dev_region import dev_region
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.product_timing
+
 GUNICORN = "gunicorn django_app --bind fd://{fd} --workers 2 --timeout 120"
 UWSGI = "uwsgi --module django_app --http-socket fd://{fd} --master --processes 2 --die-on-term --need-app"
 CELERY = "celery --app django_app:celery worker --concurrency 2 --without-mingle --without-gossip"

@@ -24,6 +24,8 @@ from tests.support.region.dev_region import rounds
 from tests.support.region.disaster_load import CALLERS, DisasterLoad
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.product_timing
+
 BUCKET, PLACE = "backups", "s3://backups/archive"
 ROUNDS = rounds(20, 1)
 EXPOSURE_S = 5.0

@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from keycluster.cli.main import main
 from keycluster.node.kms.serving.key_stores import member_link
 from tests.support.health.patient import patient_region
@@ -11,6 +13,8 @@ from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.kms.linked_regions import WEST, link, running_region
 from tests.support.node.kms.serving.key_stores.whole_nodes import create_store
 from tests.support.region.hosts import Hosts
+
+pytestmark = pytest.mark.product_timing
 
 
 async def test_quorum(tmp_path):

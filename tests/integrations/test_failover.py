@@ -10,7 +10,7 @@ from tests.support.integrations.terraform import install_provider
 from tests.support.paths import TESTS
 from tests.support.region.two_sites import EAST, WEST, two_sites
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.timeout(900), pytest.mark.product_timing]
 
 
 def blocks(language):

@@ -32,7 +32,7 @@ PROXY = "127.0.0.2"
 THREADS = 8
 NGINX_STREAM = "/usr/lib/nginx/modules/ngx_stream_module.so"  # Debian: libnginx-mod-stream.
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.timeout(400), pytest.mark.product_timing]
 
 
 @dataclass

@@ -16,7 +16,7 @@ from tests.support.region.kms_plugin import kms_plugin
 from tests.support.region.two_sites import EAST, WEST, replicated_key, two_sites
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.timeout(900), pytest.mark.product_timing]
 
 SECRETS = "/api/v1/namespaces/default/secrets"
 WAIT_S_MAX = 300

@@ -25,7 +25,7 @@ from tests.support.shown_output import check_shown_output
 from tests.support.site.page import PAGES, ROOT, blocks
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900), pytest.mark.product_timing]
 BLOCKS = blocks("sh", PAGES["failback"])
 SHARES = ("--shares-file", "shares/share-1.txt")
 

@@ -13,7 +13,7 @@ from tests.support.region.dev_region import COMMAND_S_MAX, DevRegion
 from tests.support.site.page import ROOT, blocks
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600), pytest.mark.product_timing]
 LOST, LEFT = "us-east-1", "eu-west-1"
 
 

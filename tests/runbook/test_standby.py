@@ -18,7 +18,7 @@ from tests.support.shown_output import check_shown_output
 from tests.support.site.page import PAGES, blocks
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900), pytest.mark.product_timing]
 BLOCKS = blocks("sh", PAGES["sites"])
 MAIN, STANDBY = ("a1", "a2", "a3"), ("b1", "b2", "b3")
 OUTAGE = {"ConnectionClosedError", "DeadlineExceeded", "NodesUnreachable"}

@@ -30,6 +30,7 @@ PROGRAMS = (
     ["-P", "-m", "keycluster.node.hsm.token.pkcs11.worker"],
     ["-m", "tests.support.region.killed_command"],
     [str(TESTS / "stored/later.py")],
+    [str(TESTS / "support/region/long_timing.py")],
     [str(TESTS / "support/region/short_log.py")],
 )
 """The interpreter's arguments that the fork server can run."""

@@ -11,6 +11,8 @@ from tests.support.policy_region import allow, policy
 from tests.support.region.delivered_events import delivered
 from tests.support.region.dev_region import dev_region
 
+pytestmark = pytest.mark.product_timing
+
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):

@@ -35,7 +35,7 @@ from tests.support.region.dev_region import REGION, DevRegion, dev_region, round
 from tests.support.region.hosts import WAIT_S_MAX, Hosts
 from tests.support.region.team import try_encrypt
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.nightly, pytest.mark.product_timing]
 
 LEASE_S = 1.0
 PAUSED_EVERY = 10

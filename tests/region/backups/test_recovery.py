@@ -18,6 +18,8 @@ from keycluster.node.kms.upkeep.membership.forgotten import CALL_EVERY_S
 from tests.support.full import FULL
 from tests.support.region.hosts import WAIT_S_MAX, Hosts
 
+pytestmark = pytest.mark.product_timing
+
 KEYS = 1_000 if FULL else 100
 WRITERS = 20
 

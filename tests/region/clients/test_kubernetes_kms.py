@@ -14,7 +14,7 @@ from tests.support.region.cli_shell import CommandLine
 from tests.support.region.kms_plugin import kms_plugin
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.nightly, pytest.mark.product_timing]
 
 SEED = b"the seed of Kubernetes data keys"
 

@@ -24,6 +24,8 @@ from tests.support.region.callers import Callers
 from tests.support.region.dev_region import REGION, DevRegion, dev_region
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.product_timing
+
 WAIT_S_MAX = 30.0
 
 

@@ -13,6 +13,8 @@ from keycluster import KeyClient, errors
 from tests.support.full import FULL
 from tests.support.region.dev_region import DevRegion, dev_region, rounds
 
+pytestmark = pytest.mark.product_timing
+
 CALL_S_MAX = 15.0
 OUTAGE_AIM_S = 1.5  # The target when only the leader dies, on an otherwise idle machine.
 OUTAGE_BOUND_S = 6.0  # Allows for several elections on a busy machine.

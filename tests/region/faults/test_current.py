@@ -15,6 +15,8 @@ from keycluster.cluster.types import AccountId
 from tests.support.region.dev_region import DevRegion, dev_region, rounds
 from tests.support.region.team import ENCRYPTS, POLICY, ROLE, SERVICE, USER, Change, Team, allowing, policy, try_encrypt
 
+pytestmark = pytest.mark.product_timing
+
 LEASE_S = 1.0
 KEYS_PER_PAUSE = 10  # A pause outlasts a lease, so each one covers several rounds.
 PAUSED_S = LEASE_S * 1.3  # Longer than any lease that the paused node held.

@@ -8,6 +8,8 @@ import pytest
 from tests.support.region.hosts import Hosts
 from tests.support.waiting import wait_for
 
+pytestmark = pytest.mark.product_timing
+
 DAY = 86_400
 SETTABLE_CLOCK = """
 import os, time

@@ -27,7 +27,7 @@ BUGGY = (sys.executable, buggy_handler.__file__, "CreateGroup")
 TRIGGERS = 100
 DECRYPTS = re.compile(r'keycluster_requests_total.*operation="Decrypt"')
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.nightly, pytest.mark.product_timing]
 
 
 def start_region(hosts, *, buggy):

@@ -18,6 +18,8 @@ from tests.support.region.kms_plugin import kms_plugin
 from tests.support.region.two_sites import ACCOUNT, EAST, WEST, replicated_key, two_sites
 from tests.support.usual_requests import kind_for, usual_request
 
+pytestmark = pytest.mark.product_timing
+
 
 @pytest.fixture(scope="module")
 def sites(tmp_path_factory):

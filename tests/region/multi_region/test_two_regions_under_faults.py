@@ -22,6 +22,8 @@ from keycluster.simulations.workload.step_context import Record
 from tests.support.full import FULL
 from tests.support.region.dev_region import HOST, DevRegion, dev_region
 
+pytestmark = pytest.mark.product_timing
+
 REGIONS = ("us-east-1", "eu-west-1")
 FAULTS_MINUTES = 10 if FULL else 2
 FAULTS_S = 60 * FAULTS_MINUTES

@@ -22,7 +22,8 @@ from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
 from keycluster.node.common.settings.listeners import ListenerConfig
 from keycluster.node.common.settings.seals import SealConfig, SealKind
-from keycluster.node.kms.config import NodeConfig, write_config
+from keycluster.node.kms.config import NodeConfig, TimingConfig, load_config, write_config
+from tests.support import timing
 from tests.support.full import FULL
 from tests.support.ports import free_port
 from tests.support.processes import ServerProcess, start_node
@@ -123,15 +124,18 @@ class DevRegion:
         self,
         folder: Path,
         *options: str,
-        program: Sequence[str] = ("-m", "keycluster"),
+        program: Sequence[str] | None = None,
         python: Path | str = sys.executable,
     ) -> None:
-        """`program` is the Python program that runs the `dev` command, and `python` its interpreter."""
+        """`program` is the Python program that runs the `dev` command, and `python` its interpreter.
+
+        With either of them, the nodes have the product's timing.
+        """
         self._python = python
         self.folder = folder
         # Two regions that start together could otherwise choose the same port.
         self._options = ("--port-base", str(free_port(REGION_PORTS)), *options)
-        self._program = program
+        self._program = program or (timing.dev_program() if python == sys.executable else ("-m", "keycluster"))
         self._process: subprocess.Popen[bytes] | None = None
         self._restarted: dict[tuple[str, str], subprocess.Popen[bytes]] = {}
         self._starter = ThreadPoolExecutor(max_workers=1)
@@ -244,7 +248,7 @@ class DevRegion:
         folder = self.node_folder(name)
         folder.mkdir(mode=0o700)
         config = folder / "node.toml"
-        config.write_text(write_config(_joining_config(name, az, role, folder, ports)))
+        config.write_text(write_config(replace(_joining_config(name, az, role, folder, ports), timing=self._timing())))
         token = self.operate("node", "create-token", "--az", az, "--node-role", role)
         if token.returncode != 0:
             return token
@@ -263,6 +267,10 @@ class DevRegion:
         joined = self.admit_node(name, az, role, ports=ports)
         assert joined.returncode == 0, joined.stderr
         return self.restart_node(name)
+
+    def _timing(self) -> TimingConfig:
+        """Returns the timing of the region's nodes, which refuse a node with another."""
+        return load_config(min(self.folder.glob(f"{REGION}/*/node.toml"))).timing
 
     def _add_endpoint(self, node: dict[str, Any]) -> None:
         content = self.read()

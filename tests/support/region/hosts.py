@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.support import timing
 from tests.support.ports import free_port
 from tests.support.processes import THIS_CHECKOUT, ServerProcess, start_node
 from tests.support.region.dev_region import PROCESSES
@@ -47,6 +48,7 @@ class Hosts:
             f"[seal]\n{seal_lines}\n"
             f'[peer]\nlisten = "{peer}"\n[native]\nlisten = "{native}"{limit}\n[aws]\nlisten = "{aws}"{limit}\n'
             + ("" if processes is None else f"[serve]\nprocesses = {processes}\n")
+            + timing.table()
             + settings
         )
 
