@@ -23,7 +23,7 @@ from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret
 from keycluster.trail.reading.sources import DirectorySource
 from tests.support.health.patient import Patient, patient_region
 from tests.support.node.kms.region_in_process import ACCESS_KEY, client_of
-from tests.support.waiting import until
+from tests.support.trail.barrier import until_trail_delivered
 
 pytestmark = pytest.mark.slow
 
@@ -180,9 +180,7 @@ def test_bad_input_is_a_usage_error(scene, copy, capsys):
 
 async def test_the_regions_signature_does_not_vouch_for_a_damaged_or_partial_trail(tmp_path):
     async with customers(tmp_path) as scene:
-        # A node's directory names a new member only after `node_list_writer.POLL_S`.
-        lists = scene.region.data("n0") / "objects/keycluster/nodes"
-        await until(lambda: any("n1" in json.loads(file.read_text()) for file in lists.glob("*.json")), every=0.1)
+        await until_trail_delivered(scene.region)
         said = await scene.export("partial", trail=f"--trail {scene.region.data('n0')}", status=1)
         assert "Calls at node n1 are missing" in said
         stale = [shutil.copytree(scene.region.data(node) / "objects", tmp_path / f"of-{node}") for node in ("n0", "n1")]

@@ -7,7 +7,7 @@ from tests.support.certificate_authority import new_ca
 from tests.support.examples.pages import run_page
 from tests.support.region.cli_shell import CommandLine
 from tests.support.region.dev_region import dev_region
-from tests.support.waiting import wait_for
+from tests.support.trail.barrier import wait_for_trail
 
 
 def test_certificates_runs_from_top_to_bottom(tmp_path, capfd, monkeypatch):
@@ -23,6 +23,7 @@ def test_certificates_runs_from_top_to_bottom(tmp_path, capfd, monkeypatch):
         Path("db1.key").write_text(stranger.key_pem)
         assert "audit trail has the cause" in cli.fails("iam whoami --endpoints db1.json")
         search = "audit query --operation CreateSession --refused --since 1h --json"
-        record = json.loads(wait_for(lambda: cli.ok(search)).splitlines()[0])
+        wait_for_trail(region.endpoints_file)
+        record = json.loads(cli.ok(search).splitlines()[0])
         assert record["userIdentity"]["type"] == "CertificateUser"
         assert "its issuer CN=Elsewhere" in record["errorMessage"]

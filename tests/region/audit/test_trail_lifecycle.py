@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from keycluster.node.kms.audit.node_lists import NODE_LISTS
 from tests.support.node.common.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 from tests.support.region.hosts import WAIT_S_MAX, Hosts
+from tests.support.trail.barrier import wait_for_trail
 from tests.support.trail.checking.aws_cli import AWS, NOWHERE_ELSE, assert_valid, serving
 from tests.support.waiting import wait_for
 
@@ -74,7 +74,7 @@ def test_remove_asks_before_it_loses_records(hosts: Hosts) -> None:
     found(hosts, "")
     join(hosts, "b1", 'objects = "trail"', processes=2)
     blocker = hosts.folder / "b1" / "trail"
-    wait_for(lambda: any('"b1"' in one.read_text() for one in blocker.glob(f"{NODE_LISTS}*.json")))
+    wait_for_trail(hosts.endpoints)  # A later list of nodes would create the directory again.
     blocker.rename(blocker.with_name("moved"))
     blocker.write_bytes(b"a file where the directory should be")
     refused = command(hosts, "node", "remove", "b1")

@@ -22,6 +22,7 @@ from tests.support.node.common.seals import (
     slow_name_server,
 )
 from tests.support.region.sealed_hosts import sealed_hosts
+from tests.support.trail.barrier import wait_for_trail
 from tests.support.waiting import wait_for
 
 SECRET, PASSPHRASE = "0123456789abcdef" * 4, "correct horse battery staple"
@@ -132,7 +133,8 @@ def test_a_running_node_reports_its_dead_seal_and_gets_a_new_one(tmp_path):
             records = [record for file in files for record in json.loads(gzip.decompress(file.read_bytes()))["Records"]]
             return [record["responseElements"] for record in records if record["eventName"] == "ChangeSeals"]
 
-        wait_for(lambda: sorted(change["stage"] for change in changes()) == ["completed", "requested"])
+        wait_for_trail(hosts.endpoints)
+        assert sorted(change["stage"] for change in changes()) == ["completed", "requested"]
         assert {(change["userId"], *change["seals"]) for change in changes()} == {(os.geteuid(), "new (key-file)")}
 
 
