@@ -76,7 +76,7 @@ ansible: .programs/ansible/.installed-$(ANSIBLE_VERSION)
 custodian: .programs/custodian/.installed-$(CUSTODIAN_VERSION)
 
 .programs/ansible/.installed-%: | .programs/.installed
-	$(PIP_INSTALL) --no-compile ansible==$* boto3==1.45.15
+	$(PIP_INSTALL) --no-compile ansible==$* boto3==1.45.16
 	@touch $@
 
 .programs/custodian/.installed-%: | .programs/.installed

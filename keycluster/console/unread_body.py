@@ -1,33 +1,29 @@
 """Discards the part of a request's body that a page didn't read, before the response is sent.
 
-Hypercorn handles an early response badly. It closes the connection without `Connection: close`, so the client's next
-request fails, or a reset destroys the response. And if its queue for the body is full, the connection never closes.
+Hypercorn handles an early response badly. If its queue for the body is full, the connection hangs for ever. Otherwise
+it reads the rest of the body without a deadline, even after a response with `Connection: close`.
 """
 
-from typing import Final
+from contextlib import AsyncExitStack, suppress
+from typing import Any, Final, cast
 
 import trio
+from hypercorn.events import Closed
 from starlette.datastructures import MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 BODY_S_MAX: Final = 60.0
-"""Counted from the start of the request. Pages and logins have the same limit, as they read the body too."""
+"""This long after a request's start, the response is sent anyway, and the connection is closed. Pages and logins have
+the same limit, as they read the body too."""
 
 
 class DiscardUnreadBody:
-    """ASGI middleware that holds a response until the request's body has ended.
-
-    After `BODY_S_MAX`, it sends the response anyway, with `Connection: close`. The application must not call `receive`
-    once it has started its response.
-    """
+    """The outermost ASGI middleware. The application must not call `receive` once it has started its response."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http":
-            await self._app(scope, receive, send)
-            return
         has_ended, deadline = trio.Event(), trio.current_time() + BODY_S_MAX
 
         async def receive_part() -> Message:
@@ -47,8 +43,11 @@ class DiscardUnreadBody:
                     await has_ended.wait()
                 if not has_ended.is_set():
                     MutableHeaders(scope=message)["Connection"] = "close"
-            await send(message)
+                    # ASGI can't close a connection, so this goes past Hypercorn's stream and protocol to its server.
+                    afterwards.push_async_callback(cast(Any, send).__self__.send.__self__.send, Closed())
+            with suppress(OSError):  # The client has left. From inside a nursery, Hypercorn would log that as a bug.
+                await send(message)
 
-        async with trio.open_nursery() as nursery:
+        async with AsyncExitStack() as afterwards, trio.open_nursery() as nursery:
             await self._app(scope, receive_part, send_after_body)
             nursery.cancel_scope.cancel()

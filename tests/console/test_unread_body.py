@@ -7,6 +7,7 @@ from http.client import HTTPConnection, HTTPResponse
 from urllib.parse import urlsplit
 
 import pytest
+from starlette.responses import Response
 
 from keycluster.console import unread_body
 from keycluster.console.forms import FORM_BYTES_MAX, FORM_TYPE
@@ -61,6 +62,18 @@ def test_an_endless_body_loses_its_connection(site, monkeypatch):
     monkeypatch.setattr(unread_body, "BODY_S_MAX", 0.2)
     with started_post(site, "/region", 1 << 50, {}) as connection, pytest.raises(ConnectionError):
         send_for(connection, WAIT_S_MAX)
+    with started_post(site, "/region", 0, {}) as other:
+        assert other.getresponse().status == 303
+
+
+async def test_a_client_that_has_left_isn_t_an_error():
+    async def receive():
+        return {"type": "http.disconnect"}
+
+    async def send(_):
+        raise OSError  # As ASGI 2.4 requires of the server.
+
+    await unread_body.DiscardUnreadBody(Response())({"type": "http"}, receive, send)
 
 
 def send_for(connection, seconds):
