@@ -13,6 +13,7 @@ settings_page.py     docs/reference/configuration.md
 metrics_table.py     docs/reference/metrics.md
 checks_page.py       docs/reference/checks.md
 cli_reference.py     docs/reference/cli.md
+binaries.py          replaces bytes in the programs and libraries of others
 python_runtime.py    lays out the pinned Python
 tree.py              adds Keycluster and its libraries, which gives the self-contained tree
 package.py           packs the tree as a tarball and as a Debian package

@@ -6,7 +6,6 @@ deploy/python.lock pins the packages. Nothing here runs them, so one machine can
 import hashlib
 import json
 import os
-import re
 import shutil
 import sys
 import tarfile
@@ -17,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 from urllib.request import urlopen
+
+from tools.binaries import replace_bytes
 
 ROOT: Final = Path(__file__).parents[1]
 CHANNEL: Final = "https://conda.anaconda.org/conda-forge"
@@ -29,11 +30,11 @@ UNUSED: Final = (
     *("_test*.so", "_ctypes_test.*.so", "_xxtestfuzz.*.so", "xx*.so"),
 )
 """Parts of the standard library. The lock file omits the libraries that only these need."""
-BUILD_PATHS: Final = {b"/ssl/certs": b"/etc/ssl/certs", b"/ssl/cert.pem": b"/etc/pki/tls/cert.pem"}
-"""Replaces paths below the prefix of conda's build: the CA certificates of most systems, and those of Red Hat's."""
 NOWHERE: Final = b"/dev/null"
-"""Replaces that prefix in all other paths. Whoever could create the prefix, which is in /home, would otherwise choose
-OpenSSL's configuration and providers. The host's own are meant for another version of OpenSSL."""
+"""Replaces the prefix of conda's build in all paths. Whoever could create the prefix, which is in /home, would
+otherwise choose OpenSSL's configuration and providers. The host's own are meant for another version of OpenSSL."""
+CA_PATHS: Final = {b"/ssl/certs\0": b"/etc/ssl/certs\0", b"/ssl/cert.pem\0": b"/etc/pki/tls/cert.pem\0"}
+"""Replaces OpenSSL's paths below that prefix: the CA certificates of most systems, and those of Red Hat's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +67,7 @@ def lay_out_python(tree: Path, architecture: Architecture) -> list[dict[str, str
         described = {field: index[field] for field in ("name", "version", "build", "license")}
         components.append(described | {"url": f"{CHANNEL}/{path}", "sha256": checksum})
     _separate_libraries(tree)
+    _trust_the_host_s_cas(tree)
     # With this file, the interpreter searches only the tree for modules, however it is started.
     search_path = (f"lib/{PYTHON}", f"lib/{PYTHON}/lib-dynload", f"lib/{PYTHON}/site-packages")
     (tree / "python._pth").write_text("".join(f"{entry}\n" for entry in search_path))
@@ -101,21 +103,9 @@ def _unpack(file: Path, package: Path) -> dict[str, str]:
                     inner.extractall(package, filter="data")
     for entry in json.loads((package / "info/paths.json").read_text())["paths"]:
         if prefix := entry.get("prefix_placeholder", "").encode():
-            content = (path := package / entry["_path"]).read_bytes()
-            is_text = entry["file_mode"] == "text"
-            path.write_bytes(content.replace(prefix, NOWHERE) if is_text else _without_prefix(content, prefix))
+            replace_bytes(package / entry["_path"], prefix, NOWHERE, is_text=entry["file_mode"] == "text")
     index: dict[str, str] = json.loads((package / "info/index.json").read_text())
     return index
-
-
-def _without_prefix(binary: bytes, prefix: bytes) -> bytes:
-    """Keeps the length of each C string, as conda does when it installs a package."""
-
-    def replaced(string: re.Match[bytes]) -> bytes:
-        new = BUILD_PATHS.get(string[0].removeprefix(prefix)) or string[0].replace(prefix, NOWHERE)
-        return new.ljust(len(string[0]), b"\0")
-
-    return re.sub(re.escape(prefix) + rb"[^\0]*", replaced, binary)
 
 
 def _separate_libraries(tree: Path) -> None:
@@ -127,14 +117,29 @@ def _separate_libraries(tree: Path) -> None:
     libraries = sorted(tree.glob("lib/*.so.*"))
     programs = [tree / "python", *tree.glob(f"lib/{PYTHON}/lib-dynload/*.so")]
     names = {library: library.name.encode() + b"\0" for library in libraries}
-    contents = [program.read_bytes() for program in programs]
-    needed = [library for library in libraries if any(names[library] in content for content in contents)]
-    changes = {names[library]: names[library].replace(b".so.", b".kc.") for library in needed}
-    changes[b"$ORIGIN/../lib\0"] = b"$ORIGIN/lib\0\0\0\0"  # The interpreter moves up from bin/, to lie beside lib/.
-    for path in (*programs, *needed):
-        content = path.read_bytes()
-        for old, new in changes.items():
-            content = content.replace(old, new)
-        (path.with_name(path.name.replace(".so.", ".kc.")) if path in needed else path).write_bytes(content)
+    contents = {path: path.read_bytes() for path in (*programs, *libraries)}
+    needed = [library for library in libraries if any(names[library] in contents[program] for program in programs)]
+    # A library has several names. If the programs use none of them, they may load the host's library by another.
+    if unused := {_stem(library) for library in libraries} - {_stem(library) for library in needed}:
+        sys.exit(f"error: Python doesn't name {', '.join(sorted(unused))}, which deploy/python.lock pins")
+    for library in needed:
+        for path in (*programs, *needed):
+            if path == library or names[library] in contents[path]:  # The linker knows a library by the name inside it.
+                replace_bytes(path, names[library], names[library].replace(b".so.", b".kc."))
+    # The interpreter moves up from bin/, to lie beside lib/.
+    replace_bytes(tree / "python", b"$ORIGIN/../lib\0", b"$ORIGIN/lib\0")
     for library in libraries:
-        library.unlink()
+        if library in needed:
+            library.rename(library.with_name(library.name.replace(".so.", ".kc.")))
+        else:
+            library.unlink()
+
+
+def _stem(library: Path) -> str:
+    return library.name.partition(".")[0]
+
+
+def _trust_the_host_s_cas(tree: Path) -> None:
+    [libcrypto] = tree.glob("lib/libcrypto.*")
+    for old, new in CA_PATHS.items():
+        replace_bytes(libcrypto, NOWHERE + old, new)

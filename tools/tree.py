@@ -20,6 +20,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from tools.binaries import replace_bytes
 from tools.python_runtime import ARCHITECTURES, NOWHERE, PYTHON, ROOT, Architecture, lay_out_python
 
 GLIBC_MINOR: Final = 28
@@ -102,7 +103,7 @@ def _install_packages(packages: Path, architecture: Architecture, wheel: Path) -
             shutil.rmtree(model)
     # The OpenSSL in `cryptography` would read a configuration and providers below the path of its own build.
     [binding] = packages.glob("cryptography/hazmat/bindings/_rust.*.so")
-    binding.write_bytes(binding.read_bytes().replace(b"/opt/pyca/cryptography/", NOWHERE + b"/cryptography/"))
+    replace_bytes(binding, b"/opt/pyca/cryptography/", NOWHERE + b"/cryptography/")
     for origin in packages.glob("*.dist-info/direct_url.json"):  # It has the wheel's path.
         origin.unlink()
     for record in packages.glob("*.dist-info/RECORD"):

@@ -7,6 +7,8 @@ import pytest
 from tools import python_runtime
 from tools.python_runtime import ARCHITECTURES
 
+MODULE = f"lib/{python_runtime.PYTHON}/lib-dynload/_ssl.so"
+
 
 def test_both_architectures_pin_the_same_versions():
     versions = [
@@ -29,10 +31,48 @@ def test_only_the_pinned_file_is_used(tmp_path, monkeypatch):
     assert python_runtime._download("a.conda", pinned).read_bytes() == b"pinned"
 
 
-def test_the_build_s_paths_are_replaced_in_place():
-    prefix = b"/home/conda/" + b"placehold_" * 5
-    strings = [b"first", prefix + b"/ssl", prefix + b"/ssl/certs", b"-I" + prefix + b"/a " + prefix + b"/b", b"last"]
-    replaced = python_runtime._without_prefix(binary := b"\0".join(strings), prefix)
-    found = [replaced[binary.index(string + b"\0") :].partition(b"\0")[0] for string in strings[:-1]]
-    assert found == [b"first", b"/dev/null/ssl", b"/etc/ssl/certs", b"-I/dev/null/a /dev/null/b"]
-    assert replaced.index(b"last") == binary.index(b"last")
+@pytest.fixture
+def tree(tmp_path):
+    """Has only the strings that the build edits."""
+    files = {
+        "python": b"libz.so.1\0$ORIGIN/../lib\0last",
+        "lib/libz.so.1": b"libz.so.1\0",
+        "lib/libz.so.1.3": b"libz.so.1\0",
+        "lib/libcrypto.so.3": b"libz.so.1\0libcrypto.so.3\0/dev/null/ssl/certs\0/dev/null/ssl/cert.pem\0",
+        MODULE: b"libcrypto.so.3\0libc.so.6\0",
+    }
+    (tmp_path / MODULE).parent.mkdir(parents=True)
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    return tmp_path
+
+
+def edit(tree):
+    python_runtime._separate_libraries(tree)
+    python_runtime._trust_the_host_s_cas(tree)
+
+
+def test_the_libraries_get_their_own_names_and_the_host_s_cas(tree):
+    edit(tree)
+    assert {str(file.relative_to(tree)): file.read_bytes() for file in tree.rglob("*") if file.is_file()} == {
+        "python": b"libz.kc.1\0$ORIGIN/lib\0\0\0\0last",
+        "lib/libz.kc.1": b"libz.kc.1\0",
+        "lib/libcrypto.kc.3": b"libz.kc.1\0libcrypto.kc.3\0/etc/ssl/certs\0\0\0\0\0\0/etc/pki/tls/cert.pem\0\0",
+        MODULE: b"libcrypto.kc.3\0libc.so.6\0",
+    }
+
+
+@pytest.mark.parametrize(
+    ("file", "old", "new", "error"),
+    [
+        ("python", b"../lib", b"../lib64", "python doesn't have .*ORIGIN"),
+        ("lib/libz.so.1", b".so.1", b".so.2", "libz.so.1 doesn't have .*libz.so.1"),
+        (MODULE, b".so.3", b".so.4", "Python doesn't name libcrypto"),
+        ("lib/libcrypto.so.3", b"/ssl/certs", b"/tls/certs", "libcrypto.kc.3 doesn't have .*/ssl/certs"),
+        ("lib/libcrypto.so.3", b"cert.pem", b"ca.pem", "libcrypto.kc.3 doesn't have .*/ssl/cert.pem"),
+    ],
+)
+def test_a_changed_package_fails_the_build(tree, file, old, new, error):
+    (tree / file).write_bytes((tree / file).read_bytes().replace(old, new))
+    with pytest.raises(SystemExit, match=error):
+        edit(tree)
