@@ -18,6 +18,7 @@ import sys
 import tarfile
 import tempfile
 from collections.abc import Mapping
+from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +32,8 @@ INDEX_VARIABLES: Final = (
     "CONDA_FORGE_URL",
 )
 STEP_S_MAX: Final = 3_600
+SUPPORT_DAYS_MIN: Final = 90
+"""Users need this time to get the next release before a runtime's security fixes end."""
 
 
 def main() -> None:
@@ -64,14 +67,34 @@ def _check_machine() -> str:
     return shutil.which("helm") or sys.exit("error: the chart needs `helm` on the PATH: see https://helm.sh")
 
 
+def check_support(lock: str, committed: date) -> None:
+    """Exits unless `lock`, the text of deploy/python.lock, records enough support for each of its packages.
+
+    The commit's date decides, and not today's, so that an old release can still be reproduced.
+    """
+    lines = [line.split() for line in lock.splitlines() if line and not line.startswith("#")]
+    ends = {words[1]: words[2] for words in lines if words[0] == "support"}
+    faults = []
+    for path in (words[0] for words in lines if words[0] != "support"):
+        end = next((end for series, end in ends.items() if f"/{series}." in path), None)
+        if end is None:
+            faults.append(f"{path}: its series has no line `support`")
+        elif end != "unpublished" and (date.fromisoformat(end) - committed).days <= SUPPORT_DAYS_MIN:
+            faults.append(f"{path}: the end of its support is {end}")
+    if faults:
+        rule = f"a release needs more than {SUPPORT_DAYS_MIN} days of support from its commit's date, {committed}"
+        sys.exit("\n".join([f"error: {rule}. Update deploy/python.lock:", *faults]))
+
+
 def build(directory: Path, *, helm: str, revision: str) -> Path:
     """Builds the release below the empty `directory`, and returns the subdirectory that has its files."""
     source, tools = directory / "source", directory / "venv/bin"
     python, dist = tools / "python", source / "dist"
-    commit, date, author = _run("git", "log", "-1", "--no-show-signature", "--format=%H %ct <%ae>").split(maxsplit=2)
+    commit, epoch, author = _run("git", "log", "-1", "--no-show-signature", "--format=%H %ct <%ae>").split(maxsplit=2)
+    check_support((ROOT / "deploy/python.lock").read_text(), datetime.fromtimestamp(int(epoch), UTC).date())
     environment = {name: value for name, value in os.environ.items() if name.upper() in INDEX_VARIABLES}
     environment |= {"PATH": "/usr/bin:/bin", "LC_ALL": "C.UTF-8", "TZ": "UTC", "TMPDIR": str(directory)}
-    environment |= {"SOURCE_DATE_EPOCH": date, "PYTHONHASHSEED": "0", "DEBEMAIL": author.strip("<>")}
+    environment |= {"SOURCE_DATE_EPOCH": epoch, "PYTHONHASHSEED": "0", "DEBEMAIL": author.strip("<>")}
     environment["PIP_ONLY_BINARY"] = ":all:"  # A dependency that was built here wouldn't be the file that is pinned.
 
     def step(title: str, *command: str | Path) -> None:
@@ -100,13 +123,13 @@ def build(directory: Path, *, helm: str, revision: str) -> Path:
     for package in sorted(dist.glob("*.deb")):
         step(f"writing the SBOM of {package.name}", python, "-m", "tools.sbom", package, *inputs)
     for archive in (*dist.glob("*.tar.gz"), *dist.glob("*.tgz")):
-        normalise_archive(archive, date=int(date))
+        normalise_archive(archive, epoch=int(epoch))
     sums = [f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in sorted(dist.iterdir())]
     (dist / "SHA256SUMS").write_text("".join(sums))
     return dist
 
 
-def normalise_archive(archive: Path, *, date: int) -> None:
+def normalise_archive(archive: Path, *, epoch: int) -> None:
     """Rewrites a gzipped tar file without the owners, times and order of the machine that made it.
 
     Setuptools' source distributions and Helm's charts don't honour SOURCE_DATE_EPOCH.
@@ -115,9 +138,9 @@ def normalise_archive(archive: Path, *, date: int) -> None:
     with tarfile.open(archive) as old, tarfile.open(fileobj=content, mode="w") as new:
         for member in sorted(old, key=lambda member: member.name):
             member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
-            member.mtime, member.pax_headers = date, {}
+            member.mtime, member.pax_headers = epoch, {}
             new.addfile(member, old.extractfile(member) if member.isfile() else None)
-    archive.write_bytes(gzip.compress(content.getvalue(), mtime=date))
+    archive.write_bytes(gzip.compress(content.getvalue(), mtime=epoch))
 
 
 def _installed_packages() -> dict[str, str]:
