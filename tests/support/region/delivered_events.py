@@ -2,6 +2,7 @@
 
 import time
 
+from tests.support.trail.barrier import wait_for_trail
 from tests.support.waiting import wait_for
 
 
@@ -15,25 +16,20 @@ def all_events(client, **filters):
 
 
 def delivered(operator, client, count=1, **filters):
-    """Has the nodes deliver until at least `count` events match, and returns them."""
-
-    def attempt():
-        for node in operator.list_nodes().nodes:
-            operator.at(node.node_id).deliver_audit_records()
-        events = all_events(client, **filters)
-        return events if len(events) >= count else None
-
-    return wait_for(attempt)
+    """Returns the matching events of all calls so far, and asserts that there are at least `count`."""
+    wait_for_trail(operator)
+    events = all_events(client, **filters)
+    assert len(events) >= count, f"{len(events)} events match {filters}"
+    return events
 
 
 def settle(operator, client):
-    """Has the nodes deliver until the trail is complete for all earlier calls. Exact counts end at that point."""
+    """Waits until searches report the trail as complete for all earlier calls. Exact counts end at that point."""
     now = time.time()
 
     def is_complete():
         time.sleep(1 - time.time() % 1)  # Completeness is known in whole seconds.
-        for node in operator.list_nodes().nodes:
-            operator.at(node.node_id).deliver_audit_records()
+        wait_for_trail(operator)
         return client.lookup_events(max_results=1, start_time=now // 1).complete_until > now + 0.2
 
     wait_for(is_complete)
