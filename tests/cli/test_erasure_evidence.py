@@ -12,7 +12,6 @@ import trio
 from keycluster.cli import main as cli_main
 from keycluster.cli.backup import backup_commands
 from keycluster.cli.backup.take_back import command
-from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.schema.region.clock import applied_time
 from keycluster.node.common.system.environment import real_environment
@@ -25,6 +24,7 @@ from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret
 from tests.support.health.patient import Patient, WrongClock, patient_region
 from tests.support.node.kms.region_in_process import ACCESS_KEY, client_of
 from tests.support.region.archived_region import until_archived
+from tests.support.trail.barrier import until_trail_delivered
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -266,11 +266,7 @@ async def test_an_erased_accounts_export_has_the_signed_evidence_also_after_a_re
     async def export(node, folder, trail):
         """A record from before a jump of the clocks can arrive after the digest. It is late until the next one."""
         duties = scene.region.node(node).duties
-
-        async def all_writes_have_records():  # The leader records the erasure only after `STAND_IN_AFTER_S`.
-            return not scene.view().scan(Table.CHANGES, after=None, limit=1)
-
-        await until(all_writes_have_records, seconds_max=60, every=0.2)
+        await until_trail_delivered(scene.region, own_writes=True)  # The erasure is the region's own write.
         for _ in range(20):
             assert await duties.flush_audit()
             assert await duties.signer.announcements.tell()

@@ -28,6 +28,7 @@ from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret
 from tests.support.health.patient import Patient, WrongClock, patient_region
 from tests.support.node.kms.region_in_process import client_of
 from tests.support.region.archived_region import until_archived
+from tests.support.trail.barrier import until_trail_delivered
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -149,9 +150,7 @@ async def test_deleted_keys_come_back_under_load_and_another_domain_key(tmp_path
             for signed in (signature, (await owner.sign(key_id=pair, **SIGNING)).signature):
                 assert (await owner.verify(key_id=pair, signature=signed, **SIGNING)).signature_valid
             assert (region.stored("n2", key).policy, (await owner.list_grants(key_id=key)).grants) == (POLICY, ())
-        for name in region.running:
-            while not (await operator.at(name).deliver_audit_records()).is_delivered:  # It gives up after 4 s.
-                pass
+        await until_trail_delivered(region)
     files = tmp_path.rglob(f"AWSLogs/{TENANT}/CloudTrail/**/*.json.gz")
     records = [record for file in files for record in json.loads(gzip.decompress(file.read_bytes()))["Records"]]
     assert {one["requestParameters"]["keyId"] for one in records if one["eventName"] == "TakeBackKey"} == {pair, key}

@@ -18,6 +18,7 @@ from tests.support.console.site import console_site
 from tests.support.key_material import RSA_AES, wrap
 from tests.support.policy_region import allow, deny, policy
 from tests.support.region.dev_region import DevRegion
+from tests.support.trail.barrier import wait_for_trail
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -155,7 +156,7 @@ def test_an_auditor_reads_every_page_of_an_account_and_is_offered_no_change(full
 def test_hostile_strings_stay_text_on_every_page(full):
     """Runs last, because it submits every form, also those that delete."""
     visited, shown, parser = set(), set(), build_parser()
-    full.operator.client.deliver_audit_records()  # So that the trail doesn't depend on the machine's speed.
+    wait_for_trail(full.operator.client)  # So that the trail doesn't depend on the machine's speed.
     for view in crawl(full.log_in(full.operator.root), write=True):
         assert view.status != 500, view
         assert view.path != "/login", view

@@ -14,6 +14,7 @@ from tests.support.examples.pages import ROOT, beside_region, run_commands
 from tests.support.fake_time import FakeTime
 from tests.support.region.dev_region import dev_region
 from tests.support.token_issuer import TokenIssuer, key_set
+from tests.support.trail.barrier import wait_for_trail
 from tests.support.waiting import wait_for
 
 PAGE = (ROOT / "docs/operate/accounts.md").read_text()
@@ -35,8 +36,7 @@ def test_the_guide_leads_from_onboarding_to_the_evidence_of_erasure(tmp_path, mo
         (folder / "python").write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
         (folder / "python").chmod(0o700)
         run_commands(PAGE, BLOCKS[:-1], folder)
-        with SyncKeyClient.from_endpoints(region.endpoints_file) as operator:
-            operator.deliver_audit_records()  # After the jump, these records would be a month late.
+        wait_for_trail(region.endpoints_file)  # After the jump, these records would be a month late.
         clock.jump_to(31)
         with SyncKeyClient.from_endpoints(region.endpoints_file) as operator:
             wait_for(lambda: operator.describe_time().due)

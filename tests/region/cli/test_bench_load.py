@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from keycluster import SyncKeyClient
 from keycluster.cli.main import main
 from tests.support.region.dev_region import DevRegion, dev_region
+from tests.support.trail.barrier import wait_for_trail
 
 pytestmark = pytest.mark.nightly
 
@@ -28,8 +28,7 @@ def test_a_mix_makes_its_calls_in_proportion_and_the_report_plots_them(region: D
     done = region.operate("test", "bench", "--rate", "40", "--seconds", "1", *mix, "--report", str(report), "--json")
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["answered"] == 40
-    with SyncKeyClient.from_endpoints(region.endpoints_file) as client:
-        client.deliver_audit_records()
+    wait_for_trail(region.endpoints_file)
     records = map(json.loads, region.command("audit", "query", str(region.folder), "--json").stdout.splitlines())
     calls = Counter(record["eventName"] for record in records if "errorCode" not in record)
     assert (calls["Decrypt"], calls["GenerateDataKey"]) == (30, 10)

@@ -30,6 +30,7 @@ from tests.support.certificate_authority import new_ca
 from tests.support.policy_region import allow, policy
 from tests.support.region.dev_region import dev_region
 from tests.support.token_issuer import URL, TokenIssuer, key_set
+from tests.support.trail.barrier import wait_for_trail
 from tests.support.waiting import wait_for
 
 HOME, AWAY = "us-east-1", "eu-west-1"
@@ -362,7 +363,8 @@ def add_restricted_callers(scene):
 
 
 def add_damaged_trail(scene):
-    wait_for(lambda: "AssumeRole" in scene.run("audit query --operation AssumeRole")[1])
+    wait_for_trail(scene.region.endpoints_file, region=HOME)
+    assert "AssumeRole" in scene.run("audit query --operation AssumeRole")[1]
     (scene.folder / "dev/objects").copy(scene.folder / "damaged")
     for file in scene.folder.glob("damaged/**/*"):
         if file.is_file() and "CloudTrail" not in file.parts:

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from keycluster import KeyClient, errors
 from tests.support.region.cli_shell import CommandLine
-from tests.support.region.dev_region import dev_region
-from tests.support.waiting import wait_for
+from tests.support.region.dev_region import REGION, dev_region
+from tests.support.trail.barrier import wait_for_trail
 
 AWAY = "eu-west-1"
 
@@ -38,7 +38,7 @@ def rotated(cli, key):
     return old["KeyMaterialId"]
 
 
-def test_the_dry_run_names_callers_and_regions_and_only_the_option_accepts_a_recent_use(cli, monkeypatch):
+def test_the_dry_run_names_callers_and_regions_and_only_the_option_accepts_a_recent_use(cli, region, monkeypatch):
     key = cli.ok("key create --multi-region")
     cli.ok(f"key replicate {key} {AWAY}")
     for name in ("early", "late"):
@@ -48,7 +48,8 @@ def test_the_dry_run_names_callers_and_regions_and_only_the_option_accepts_a_rec
     Path("sealed").write_text(cli.ok(f"data encrypt --key {key} --in plain --endpoints early.json"))
     old = rotated(cli, key)
     cli.ok(f"data encrypt --key {key} --in plain --endpoints late.json")
-    wait_for(lambda: "user/late" in cli.ok(f"audit query --key {key} --operation Encrypt"))
+    wait_for_trail(region.endpoints_file, region=REGION)
+    assert "user/late" in cli.ok(f"audit query --key {key} --operation Encrypt")
 
     found = json.loads(cli.ok(f"key disable-material {key} {old} --dry-run --json"))
     assert [(one["Caller"].rpartition("/")[2], one["Calls"]) for one in found["Callers"]] == [("early", 1)]
@@ -63,7 +64,8 @@ def test_the_dry_run_names_callers_and_regions_and_only_the_option_accepts_a_rec
     assert ["DisabledDate" in one for one in materials(cli, f"{key} --region {AWAY}")] == [False, False]
     for step in ("decrypt", f"re-encrypt --key {key}"):
         assert old in cli.fails(f"data {step} --in sealed")
-    wait_for(lambda: cli.ok(f"audit query --key {key} --material {old}").count("KMSInvalidStateException") == 2)
+    wait_for_trail(region.endpoints_file, region=REGION)
+    assert cli.ok(f"audit query --key {key} --material {old}").count("KMSInvalidStateException") == 2
     assert "2, 1 disabled" in cli.ok(f"key describe {key}")
     assert json.loads(cli.ok(f"key disable-material {key} {old} --dry-run --json"))["UndoCommand"] is None
 
@@ -95,7 +97,8 @@ def test_an_hsm_key_lists_its_material(cli, region):
     [material] = materials(cli, key)
     assert (material["KeyMaterialState"], material["LastUse"]["Operation"]) == ("CURRENT", "Encrypt")
     assert material["KeyMaterialId"] in cli.ok(f"key rotations {key}")
-    wait_for(lambda: "Encrypt" in cli.ok(f"audit query --key {key} --material {material['KeyMaterialId']}"))
+    wait_for_trail(region.endpoints_file, region=REGION)
+    assert "Encrypt" in cli.ok(f"audit query --key {key} --material {material['KeyMaterialId']}")
 
 
 def test_disabled_current_material_is_pointed_out(cli, monkeypatch):

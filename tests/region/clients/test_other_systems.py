@@ -15,6 +15,7 @@ from tests.support.officers import officer_options
 from tests.support.other_systems import PLATFORMS, command
 from tests.support.paths import TESTS
 from tests.support.region.dev_region import dev_region
+from tests.support.trail.barrier import wait_for_trail
 from tests.support.waiting import wait_for
 from tests.support.workflows import script_of
 
@@ -110,9 +111,8 @@ def region(tmp_path_factory):
     with dev_region(tmp_path_factory.mktemp("region") / "region", "--nodes", "1") as running:
         with SyncKeyClient.from_endpoints(running.endpoints_file) as client:
             client.create_key()
-            client.deliver_audit_records()
-        while not any((running.folder / "objects").rglob("*.gz")):
-            time.sleep(0.05)
+            wait_for_trail(client)
+        assert any((running.folder / "objects").rglob("*.gz"))
         yield running
 
 

@@ -23,6 +23,7 @@ from keycluster.simulations.planted.bugs import FOLDER, read_bug
 from keycluster.simulations.planted.copies import patched_copy
 from keycluster.simulations.runs import RunSpec, Simulator
 from keycluster.simulations.torture.run import SUPPORTED, demand_something_shown, draw_faults, judge
+from tests.support.trail.barrier import wait_for_trail
 from tests.support.waiting import wait_for
 
 ENDS_S_MAX = 100.0
@@ -228,8 +229,8 @@ def test_region_in_use_is_refused_and_not_touched(tmp_path: Path) -> None:
     folder = tmp_path / "region"
     endpoints = folder / "endpoints.json"
     with _keycluster("dev", "--dir", str(folder), "--nodes", "1") as dev:
-        # The node creates `objects` for its list of nodes, which mustn't look like a change by the refused command.
-        _wait_until(dev, lambda: endpoints.exists() and (folder / "objects").exists())
+        _wait_until(dev, endpoints.exists)
+        wait_for_trail(endpoints)  # The node creates `objects`, which mustn't look like the refused command's change.
         names, before = sorted(folder.iterdir()), endpoints.stat()
         with _torture(folder, "--time", "1") as process:
             said, told = process.communicate(timeout=ENDS_S_MAX)
