@@ -33,11 +33,13 @@ from keycluster.client.endpoints import read_endpoints
 from keycluster.cluster.wire.operations import Tag
 from keycluster.cluster.wire.pkcs11 import CKR
 from keycluster.node.hsm.config import load_hsm_config
+from tests.support.certificate_authority import certificate_trust_policy, new_ca
 from tests.support.node.hsm.token.devices import softhsm_device
 from tests.support.node.hsm.token.faults import TokenFaults, build
 from tests.support.region import buggy_handler
 from tests.support.region.archived_region import until_archived
 from tests.support.released import install_test_libraries, released_python
+from tests.support.stored import theft
 from tests.support.stored.accounts import (
     ACCOUNT_LIST,
     GUARDRAIL,
@@ -79,15 +81,16 @@ from tests.support.stored.stored_region import (
     pack,
 )
 from tests.support.stored.timelines import ARCHIVE, TIMELINES, USER, StoredTimeline, Timelines
+from tests.support.token_issuer import TokenIssuer, key_set
 from tests.support.waiting import until, wait_for
 
 FOLDER = Path(__file__).parent
-RELEASE = "0.7.0"
+RELEASE = "0.8.0"
 REGION = "on-prem-1"
 ACCOUNT = "111122223333"
 PEER, NATIVE, AWS, LINK, KMIP = range(17_801, 17_806)
 HSMS = ("hsm-a", "hsm-b")
-NETWORK = "127.41.13"
+NETWORK = "127.41.14"
 """Each recording has its own addresses, so that their tests can run concurrently. Change this for each release."""
 PUBLIC_ADDRESS = "https://kms.example.net"
 BUGGY = (buggy_handler.__file__, "CreateGroup")
@@ -599,6 +602,75 @@ def accounts_in_each_state(region: Recording) -> list[str]:
     return [TRAIL, HEAD, ACCOUNT_LIST, RECORDS, UNTIL, *of_accounts]
 
 
+def unfinished_theft(region: Recording) -> list[str]:
+    """People and machines log in after the lock-out, which would end their sessions."""
+    region.found(PlannedNode("a1", "room-a", f"{NETWORK}.130"))
+    region.operate("account", "create", theft.TENANT, "--save", "tenant.json")
+    region.run(*KEYCLUSTER, "key", "create", "--alias", "alias/data", "--endpoints", "tenant.json")
+    region.operate("account", "quota", theft.TENANT, "--calls-per-second", str(theft.CALLS_PER_SECOND))
+    region.note_head()
+    (region.folder / theft.PUBLIC_KEY).write_text(json.loads((region.folder / HEAD).read_text())["publicKey"])
+    region.operate("account", "export", theft.TENANT, theft.EXPORT, "--trail", TRAIL)
+    region.operate("theft", "declare")
+    region.operate("endpoints", "update")
+    region.operate("theft", "lock-out", "--save", "operator.json")
+    (region.folder / "operator.json").replace(region.folder / ENDPOINTS)
+    (region.folder / theft.CONTENTS).write_bytes(msgspec.json.encode(trio.run(fill_during_theft, region)))
+    region.stop()
+    return [TRAIL, theft.CONTENTS, theft.EXPORT, theft.PUBLIC_KEY]
+
+
+async def fill_during_theft(region: Recording) -> theft.Contents:
+    tenant = read_endpoints(region.folder / "tenant.json").credentials
+    async with KeyClient(region.endpoints(), timeout=TIMEOUT_S) as client:
+        key = (await client.create_key()).key_metadata
+        old = await client.encrypt(key_id=key.key_id, plaintext=MESSAGE)
+        await client.rotate_key_on_demand(key_id=key.key_id)
+        new = await client.encrypt(key_id=key.key_id, plaintext=MESSAGE)
+        material = key.current_key_material_id
+        await client.disable_key_material(key_id=key.key_id, key_material_id=material, accept_recent_use=True)
+        return theft.Contents(
+            *await sign_people_on(client),
+            *await admit_machines(client),
+            key_id=key.key_id,
+            disabled_material=material,
+            ciphertexts=(old.ciphertext_blob, new.ciphertext_blob),
+            locked_out=(tenant.access_key_id, tenant.secret_access_key),
+            open_items=await theft.open_items(client),
+        )
+
+
+async def sign_people_on(client: KeyClient) -> tuple[dict[str, str], dict[str, tuple[str, str]]]:
+    """Returns the tokens and the sessions."""
+    issuer, audience = TokenIssuer(), "keycluster"
+    await client.register_issuer(url=theft.ISSUER, audiences=[audience], keys=key_set(issuer))
+    claim = {"claim_name": "groups", "claim_value": "staff"}
+    await client.bind_operator(name=theft.BINDING, issuer=theft.ISSUER, audience=audience, scope="daily", **claim)
+    tokens, sessions = {}, {}
+    for name, group in {theft.PERSON: "staff", theft.REVOKED_PERSON: "staff", theft.OUTSIDER: "guests"}.items():
+        claims = issuer.claims(time.time_ns(), iss=theft.ISSUER, aud=audience, sub=name, groups=[group])
+        tokens[name] = issuer.token(claims)
+        if group == "staff":
+            session = await client.start_operator_session(web_identity_token=tokens[name])
+            sessions[name] = session.access_key_id, session.secret_access_key
+    await client.revoke_person(issuer=theft.ISSUER, subject=theft.REVOKED_PERSON)
+    return tokens, sessions
+
+
+async def admit_machines(client: KeyClient) -> tuple[dict[str, str], str, str, str]:
+    """Returns the login's ARNs, a valid certificate, a revoked one, and the CRL's id."""
+    api, ca = client.rolesanywhere, new_ca()
+    valid, revoked = ca.issue(), ca.issue("CN=db2")
+    anchor = (await api.create_trust_anchor(name="ca", source=ca.source, enabled=True)).trust_anchor.trust_anchor_arn
+    trust = certificate_trust_policy(anchor)
+    role = (await client.iam.create_role(role_name="machines", assume_role_policy_document=trust)).role.arn
+    profile = (await api.create_profile(name="machines", role_arns=[role], enabled=True)).profile.profile_arn
+    crl = (await api.import_crl(name="ca", trust_anchor_arn=anchor, crl_data=ca.crl(revoked), enabled=True)).crl
+    login = {"trust_anchor_arn": anchor, "profile_arn": profile, "role_arn": role}
+    await theft.log_in(client, login, valid.pem + valid.key_pem, time.time())
+    return login, valid.pem + valid.key_pem, revoked.pem + revoked.key_pem, crl.crl_id
+
+
 def killed_under_load(region: Recording, *, first_host: int, is_dead: bool) -> list[str]:
     """The last node is killed first, so its log lags. If it `is_dead`, it stays a member, but its disk is lost."""
     machines = [PlannedNode(f"{az}1", f"room-{az}", f"{NETWORK}.{host}") for host, az in enumerate("abc", first_host)]
@@ -646,6 +718,7 @@ SCENARIOS: dict[str, Callable[[Recording], list[str]]] = {
     "device": device_key_and_cbc_seal,
     "summaries": summarised_trail,
     "accounts": accounts_in_each_state,
+    "theft": unfinished_theft,
     "killed-lagging": partial(killed_under_load, first_host=100, is_dead=False),
     "killed-dead": partial(killed_under_load, first_host=110, is_dead=True),
 }

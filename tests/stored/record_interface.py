@@ -17,6 +17,7 @@ SAMPLES = (
     "3", "30", "3/5", "1..3", "2026-12-20", "2026-12", "123456789012", "https://localhost", "Encrypt=1", "encrypt=1",
     "RSA_2048", "Enabled", "AWS", "EXTERNAL", "SIGN_VERIFY", "SYMMETRIC_DEFAULT", "ECDSA_SHA_256", "HMAC_SHA_256",
     "127.0.0.1:443", "127.0.0.1", "s3://bucket", "key-file", "kms:Decrypt", "arn:aws:iam::123456789012:role/a",
+    "0" * 64, "90d",
 )  # fmt: skip
 
 

@@ -24,6 +24,7 @@ from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
 from keycluster.cluster.schema.iam.instance_profiles import InstanceProfileRecord
 from keycluster.cluster.schema.iam.issuers import IssuerRecord
 from keycluster.cluster.schema.iam.oidc_providers import ProviderRecord
+from keycluster.cluster.schema.iam.people import PersonRecord
 from keycluster.cluster.schema.key_stores import records as key_store_records
 from keycluster.cluster.schema.keys import grants
 from keycluster.cluster.schema.keys.aliases import AliasRecord
@@ -35,13 +36,17 @@ from keycluster.cluster.schema.region import backups, custody, rotation, setting
 from keycluster.cluster.schema.region.archive import ArchiveRecord
 from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.schema.region.clock import ClockRecord
+from keycluster.cluster.schema.region.copies import FormerPlaceRecord
 from keycluster.cluster.schema.region.members import JoinTokenRecord, MemberRecord
+from keycluster.cluster.schema.region.operators import BindingRecord
 from keycluster.cluster.schema.region.public_address import PublicAddressRecord
 from keycluster.cluster.schema.region.quotas import AccountRecord
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.region.rotation import AuthorityRecord, GenerationRecord, WrapRecord
 from keycluster.cluster.schema.region.voids import VoidsRecord
 from keycluster.cluster.schema.requests import PrincipalRecord, RequestOrderRecord, RequestRecord
+from keycluster.cluster.schema.roles_anywhere.records import AnchorRecord, CrlRecord, ProfileRecord
+from keycluster.cluster.schema.thefts.records import TheftRecord
 from keycluster.cluster.types import LogIndex
 from keycluster.node.common.seals.sealing import open_secrets
 from keycluster.node.common.seals.source import open_seal
@@ -109,6 +114,7 @@ TABLES["0.5.0"] = TABLES["0.4.0"] | {
     Table.COMPARISONS: comparisons.ComparisonRecord,
 }
 TABLES["0.7.0"] = TABLES["0.6.0"] = TABLES["0.5.0"]
+TABLES["0.8.0"] = TABLES["0.7.0"] | {Table.FORMER_PLACES: FormerPlaceRecord}
 OTHER_TABLES: dict[str, dict[Table, type[Record]]] = {
     "setup": {Table.PUBLIC_ADDRESS: PublicAddressRecord},
     "timelines": {Table.ARCHIVE: ArchiveRecord, Table.VOIDS: VoidsRecord},
@@ -119,6 +125,14 @@ OTHER_TABLES: dict[str, dict[Table, type[Record]]] = {
         Table.ACCOUNT_NAMES: AccountNameRecord,
         Table.SUSPENSIONS: SuspensionRecord,
         Table.GUARDRAIL: GuardrailRecord,
+    },
+    "theft": {
+        Table.OPERATOR_BINDINGS: BindingRecord,
+        Table.PEOPLE: PersonRecord,
+        Table.TRUST_ANCHORS: AnchorRecord,
+        Table.CERTIFICATE_PROFILES: ProfileRecord,
+        Table.CRLS: CrlRecord,
+        Table.THEFTS: TheftRecord,
     },
     "killed-lagging": {},
     "killed-dead": {},

@@ -52,7 +52,8 @@ PREFIXES: Final = {
 KINDS: Final = [PutKeyPolicy, UpdateKeyDescription] + [
     kind
     for kind, declared in COMMANDS.items()
-    if (":" in declared.event or declared.event.endswith(("Grant", "Sessions"))) and "Service" not in declared.event
+    if (declared.event.startswith(("iam:", "sts:")) or declared.event.endswith(("Grant", "Sessions")))
+    and "Service" not in declared.event
 ]
 WEIGHTS: Final = {"AssumeRole": 20, "CreateUserAccessKey": 3, "UpdateUser": 3, "GetSessionToken": 2} | dict.fromkeys(
     ("AssumeRoleWithWebIdentity", "CreateRole", "CreateGrant", "PutKeyPolicy", "UpdateAssumeRolePolicy"), 4

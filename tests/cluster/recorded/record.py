@@ -1,6 +1,6 @@
 """Records a release's results for a log and for requests, so that later releases can be compared with it:
 
-    python -m tests.cluster.recorded.record 0.7.0
+    python -m tests.cluster.recorded.record 0.8.0
 
 Run it on a clean checkout of the release, and commit the new files. Existing recordings are never overwritten.
 """

@@ -3,7 +3,7 @@
 The tests provoke every refusal of `apply`, which the single log of `scenario.py` does only for the first release. This
 module is a pytest plugin. Copy it into a clean checkout of the release, run it there, and commit the new file:
 
-    RECORD_TO=short-logs-0.7.0.msgpack.xz python -m pytest -p tests.cluster.recorded.short_logs \\
+    RECORD_TO=short-logs-0.8.0.msgpack.xz python -m pytest -p tests.cluster.recorded.short_logs \\
         tests/cluster/state_machine tests/cluster/authorisation tests/node/kms/serving tests/trail/replay \\
         tests/node/kms/upkeep/multi_region tests/node/kms/upkeep/rotation/test_steps.py
 """

@@ -47,6 +47,11 @@ From release 0.7.0 on there is also:
 
     accounts-RELEASE  named accounts in each state, a guardrail, and a trail with finished days: see accounts.py
 
+From release 0.8.0 on there is also:
+
+    theft-RELEASE  an unfinished theft, a binding, a revoked person, a trust anchor with a CRL, disabled material, a
+                   rate limit and an export: see theft.py
+
 Its keys, secrets and seals are test data and protect nothing else. Packing them has a second benefit: an access key in
 a readable file looks like an AWS key that was committed by mistake.
 
