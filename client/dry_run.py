@@ -82,8 +82,6 @@ class DryRun:
         operations, requests = [one.operation for one in steps], [one.encoded for one in steps]
         try:
             result = await simulate(operations=operations, requests=requests)
-        except errors.UnknownOperationException:
-            raise self._given_up("A dry run needs nodes of release 0.8.0 or later.") from None
         except (errors.UnsupportedOperationException, errors.RequestTooLarge) as error:
             raise self._given_up(getattr(error, "message", str(error))) from None
         if result.response is None:

@@ -283,9 +283,9 @@ WITHDRAWN_USER_KEYS: Final = Feature(8)
 """
 HIDDEN_SESSION_OWNERS: Final = Feature(8)
 """A denial of RevokeRoleSessions doesn't name the session's role or user, and reads the same for an absent one."""
-GUARDED_LOGINS: Final = Feature(8, fix="the guardrail decides logins by their tokens' claims")
+GUARDED_LOGINS: Final = Feature(8)
 """The guardrail sees an identity token's issuer, subject and audience when it decides the login."""
-GUARDED_REPLICAS: Final = Feature(8, fix="the guardrail and suspensions decide arriving replicas and primaries")
+GUARDED_REPLICAS: Final = Feature(8)
 """The guardrail and a suspension refuse a new replica or primary that arrives from another region."""
 GUARDRAIL_PRINCIPALS: Final = Feature(8)
 """A guardrail's statement may have `"Principal": "*"`."""

@@ -16,7 +16,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: plugin
-      image: registry.example.net/keycluster:0.8.0
+      image: registry.example.net/keycluster:0.9.0
       args:
         - kubernetes
         - run-plugin

@@ -113,7 +113,7 @@ class RoomLeft(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     since: ClassVar[int] = features.DISK_SPACE_REPORTS.since
 
     free_bytes: Annotated[int, msgspec.Meta(ge=0)]
-    has_spool_space: Annotated[bool, Since(8)] = False
+    has_spool_space: Annotated[bool, Since(features.SPOOL_SPACE_REPORTS.since)] = False
     """Whether the sender serves, and has space for audit records."""
 
 

@@ -110,7 +110,7 @@ class GetCallerPermissionsResponse(Shape, frozen=True, kw_only=True):
     account_name: str | None = None
     """The name of the caller's account, if it has one."""
     is_operator: bool | None = None
-    """Whether the caller has an operator's access key. Absent before release 0.8.0."""
+    """Whether the caller has an operator's access key."""
 
 
 CHECKED_ISSUERS_MAX: Final = 100
@@ -124,8 +124,8 @@ class CheckSessionClaimsRequest(Shape, frozen=True, kw_only=True):
 
 
 class CheckSessionClaimsResponse(Shape, frozen=True, kw_only=True):
-    sessions_have_claims: bool
-    """Always true. Clients of release 0.7.0 require the field."""
+    sessions_have_claims: bool | None = None
+    """Always true. Only clients of release 0.8.0 require the field."""
     unregistered_issuers: tuple[str, ...] = ()
     """The request's issuers that aren't registered in the region."""
 

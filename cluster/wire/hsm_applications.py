@@ -11,7 +11,6 @@ from msgspec import Meta
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import (
-    HSM_LINK_VERSION,
     Content,
     Done,
     HsmMessage,
@@ -177,8 +176,6 @@ class ListObjects(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.APPLICATION, HsmRole.CRYPTO_USER, HsmRole.OFFICER)
 
     after: Annotated[bytes, Meta(max_length=16)] = b""
-    link_version: int = HSM_LINK_VERSION
-    """The caller's link version, which no member reads. It keeps its position, because release 0.7.0 sends it."""
 
 
 class Objects(HsmMessage, frozen=True, gc=False):

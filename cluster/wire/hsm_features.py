@@ -4,14 +4,10 @@ Other code tests for one of these names, never for a version number. A feature l
 `OLDEST_LINK_VERSION`. KMS regions have a separate list of features, in `cluster/features.py`.
 """
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 
 class LinkFeature(NamedTuple):
     since: int
     """The first link version that has the feature."""
     summary: str
-
-
-NAMED_MATERIALS: Final = LinkFeature(7, "A member names the material that it has used, so a region can disable one.")
-SECOND_CLOCK: Final = LinkFeature(7, "A member tells the others its time, without which no log file expires.")

@@ -145,7 +145,7 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     key_files_on_data_disk: tuple[str, ...] = ()
     """The files with which the thief of the member's data disk could unseal it. Empty before link version 6."""
     log_warning: str = ""
-    """Says that a shortage of disk space has cost entries of the log. Empty before link version 7."""
+    """Says that a shortage of disk space has cost entries of the log."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):
@@ -439,7 +439,7 @@ class Health(HsmMessage, frozen=True, gc=False):
     has_automatic_backups: bool = False
     """Whether automatic backups are turned on, and work."""
     time: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
-    """The member's clock, in nanoseconds since 1970. 0 before link version 7."""
+    """The member's clock, in nanoseconds since 1970."""
 
 
 ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {

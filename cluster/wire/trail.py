@@ -81,7 +81,7 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     the search finds in their own account's trail, and has `doubts`."""
     key_material_id: FilterText | None = None
     """One material of a key, as a call's source or destination. Give `key` too: that is faster, and shows whether this
-    trail has all calls. A node whose `search_version` is below 4 ignores this filter."""
+    trail has all calls."""
 
 
 class EventResource(Shape, frozen=True, kw_only=True):
@@ -169,7 +169,7 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     trail_start: UnixSeconds | None = None
     """On the last page: the start of the trail's first day, if the search reaches back further."""
     search_version: int = 1
-    """The node's `SEARCH_VERSION`. Before 4, it doesn't follow roles, accounts and tokens across accounts."""
+    """The node's `SEARCH_VERSION`. Clients of release 0.8.0 take a page without it for an incomplete one."""
     complete_until: UnixSeconds | None = None
     """All nodes had delivered their records from before this time when the search began, apart from `omissions`.
     Absent if that is unknown, as with `own_files_only`."""

@@ -2,7 +2,6 @@
 
 from typing import Final
 
-lazy from keycluster.client import errors
 lazy from keycluster.client.key_client import KeyClient
 lazy from keycluster.cluster.wire.admin import (
     AccessKeyEntry,
@@ -46,10 +45,7 @@ async def all_issuers(client: KeyClient) -> list[Issuer]:
 
 
 async def all_bindings(client: KeyClient) -> list[OperatorBinding]:
-    try:
-        return list((await client.list_operator_bindings()).bindings)
-    except errors.UnknownOperationException:  # A node of release 0.7.0.
-        return []
+    return list((await client.list_operator_bindings()).bindings)
 
 
 async def all_people(client: KeyClient) -> list[Person]:

@@ -3,21 +3,12 @@
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from keycluster.client import errors
 from keycluster.client.key_client import KeyClient, RegionOperations
-from keycluster.cluster.wire.admin import DescribeTheftResponse, Theft, TheftItem, TheftItemKind, TheftItemStatus
-
-
-async def described_theft(client: KeyClient) -> DescribeTheftResponse:
-    """The response is empty if the node is too old to know of thefts."""
-    try:
-        return await client.describe_theft()
-    except errors.UnknownOperationException, errors.UnsupportedOperationException:
-        return DescribeTheftResponse()
+from keycluster.cluster.wire.admin import Theft, TheftItem, TheftItemKind, TheftItemStatus
 
 
 async def latest_theft(client: KeyClient) -> Theft | None:
-    return (await described_theft(client)).theft
+    return (await client.describe_theft()).theft
 
 
 def undeclared_text(nodes: Sequence[str]) -> str:

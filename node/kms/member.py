@@ -13,7 +13,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster import features
 from keycluster.cluster.consensus.history import HistoryReport
 from keycluster.cluster.consensus.peer_messages import (
     CallCounts,
@@ -178,11 +177,7 @@ class Member:
             membership=lambda: self.replica.core.membership,
             connected=self.peers.connected,
             send=self.peers.send,
-            has_spool_space=lambda: (
-                region_version(stores.state.view) >= features.SPOOL_SPACE_REPORTS.since
-                and self.consensus.has_lease()
-                and has_spool_space()
-            ),
+            has_spool_space=lambda: self.consensus.has_lease() and has_spool_space(),
         )
         self.consensus: Proposals = Proposals(
             node=config.node,

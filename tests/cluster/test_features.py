@@ -25,7 +25,6 @@ POLICY_LANGUAGES = ("CURRENT", "OLD")
 OTHER_VERSIONS = {
     "client/envelope/format.py": ["version"],
     "client/hsm/pkcs11/rpc.py": ["self._version"],
-    "client/trail_search.py": ["page.search_version", "FOLLOWS_ALL_SINCE"],
     "cluster/crypto/blob.py": ["version"],
     "cluster/crypto/import_token.py": ["version"],
     "cluster/crypto/token.py": ["version"],
@@ -174,4 +173,4 @@ def test_every_feature_has_a_docstring():
 def test_features_are_ordered_by_versions_that_the_release_knows(table, newest):
     versions = [feature.since for feature in table.values()]
     assert versions == sorted(versions)
-    assert FIRST < versions[0] <= versions[-1] <= newest
+    assert all(FIRST < version <= newest for version in versions)

@@ -19,6 +19,7 @@ import pytest
 import trio
 
 from keycluster.client.errors import DeadlineExceeded, KeyClientError
+from keycluster.cluster import features
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.versions import OLDEST_SERVED
@@ -28,12 +29,14 @@ from keycluster.node.common.settings.addresses import split_address
 from keycluster.node.common.settings.listeners import MetricsConfig
 from keycluster.node.common.settings.seals import SealConfig, SealKind
 from keycluster.node.common.system.environment import RealDisk, real_environment
+from keycluster.node.kms import member
 from keycluster.node.kms.audit import retention
 from keycluster.node.kms.config import ArchiveConfig, AuditConfig, BalancingConfig, write_config
 from keycluster.node.kms.serving.issuers import fetcher
 from keycluster.node.kms.startup import program
 from keycluster.node.kms.startup.program import LOAD_NODE
 from keycluster.node.kms.upkeep.consensus import sync_times
+from keycluster.node.kms.upkeep.membership import version_raiser
 from keycluster.node.kms.upkeep.membership.restoring import restore_region
 from tests.support.health.patient import SEAL_SCRIPT, Patient, WrongClock, patient_region
 from tests.support.issuer_server import DOCUMENT, issuer_server, response
@@ -228,13 +231,15 @@ async def test_theft(tmp_path, unseal):
         await patient.passes("theft")
 
 
-async def test_exposure(tmp_path):
-    """The region is upgraded after a node's theft, as the removal advises."""
-    held = partial(replace, hold_version=OLDEST_SERVED)
-    async with patient_region(tmp_path, azs="abc", adjust=held) as patient:
+async def test_exposure(tmp_path, monkeypatch):
+    """A node was stolen under a release that couldn't record thefts, and the region is then upgraded."""
+    before = features.THEFTS.since - 1
+    for module in (member, version_raiser):
+        monkeypatch.setattr(module, "OLDEST_SERVED", before)
+    async with patient_region(tmp_path, azs="abc", adjust=partial(replace, hold_version=before)) as patient:
         await patient.region.stop("n2")
         await patient.run("node remove n2 --stolen")
-        assert all(part in patient.output for part in ("operators' first:\n  AKIA", "`keycluster theft declare`"))
+        assert "keycluster theft status" in patient.output
         await patient.run("theft status", status=1)
         await patient.run("theft declare", status=1)
         assert "UnsupportedOperation" in patient.errors

@@ -267,7 +267,7 @@ def test_a_node_of_the_last_release_upgrades_and_goes_back(site: Site, host: str
         assert re.search(rf" serves .* {release}", machine.run("keycluster status || true"))
         assert release in machine.run("keycluster --version")
 
-    machine.run(f"sed --in-place '1i hold_version = 7' {CONFIG}; apt-get install --yes ./keycluster_*.deb")
+    machine.run(f"sed --in-place '1i hold_version = 8' {CONFIG}; apt-get install --yes ./keycluster_*.deb")
     if route == "package":
         assert "the installed program fails" not in machine.run("keycluster doctor || true")
         machine.run("systemctl restart keycluster")
@@ -276,5 +276,5 @@ def test_a_node_of_the_last_release_upgrades_and_goes_back(site: Site, host: str
             step(machine)
     check(metadata.version("keycluster"))
     machine.run(f"{back}; systemctl restart keycluster")
-    check("0.7.0")
+    check("0.8.0")
     site.lose(host)

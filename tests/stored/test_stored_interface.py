@@ -13,7 +13,7 @@ from tests.support.cli.arguments import find_command
 
 RELEASED = json.loads(Path(__file__).with_name("interface.json").read_text())
 INSTALLED = {
-    # The systemd units of 0.7.0.
+    # The systemd units of 0.8.0.
     "node run --config /etc/keycluster/node.toml": "node run",
     "hsm run --config /etc/keycluster-hsm/hsm.toml": "hsm run",
     "backup create --endpoints /etc/keycluster-backup/backup.json --to s3://backups --keep 14": "backup create",
@@ -38,7 +38,7 @@ INSTALLED = {
     "--access-key-id=AKIATESTROOTTESTROOT --secret-access-key=not-a-secret-only-for-tests": "dev",
 }
 """Maps the command lines that the previous release installs on users' machines to the commands that they must run."""
-NEW_DEFAULTS = {"key list": {"limit": "None"}}
+NEW_DEFAULTS = {}
 """The defaults that changed on purpose. The changelog has the upgrade step of each."""
 
 

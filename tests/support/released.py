@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.git import require_git
 
-COMMITS = {"0.7.0": "949d5887", "0.8.0": "959f4bb1"}
+COMMITS = {"0.8.0": "959f4bb1"}
 ROOT = Path(__file__).parents[2]
 
 

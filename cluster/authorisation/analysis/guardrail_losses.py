@@ -15,7 +15,6 @@ from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta
 
-from keycluster.cluster import features
 from keycluster.cluster.authorisation.action_names import GUARDED_ACTIONS, proper_case
 from keycluster.cluster.authorisation.analysis.bounds import actions_on
 from keycluster.cluster.authorisation.analysis.candidates import UNKNOWN_ACCOUNT, Candidate, Candidates, named_in
@@ -67,7 +66,6 @@ _LOGIN: Final = "sts:AssumeRoleWithWebIdentity"
 _RETIRE: Final = "kms:RetireGrant"
 _OF_CERTIFICATES: Final = (ASSUME_ROLE, TAG_SESSION, SET_SOURCE_IDENTITY, CREATE_SESSION)
 _ON_ROLES: Final = (_LOGIN, *_OF_CERTIFICATES)
-_OF_UPGRADE: Final = frozenset({_LOGIN, TAG_SESSION, "kms:CreateKey", "kms:TagResource", "kms:UpdatePrimaryRegion"})
 _ON_KEYS: Final = frozenset(
     action
     for one in OPERATIONS.values()
@@ -133,13 +131,11 @@ class LossScan:
         self._region, self._steps = region, 0
         self._present = None if present is None else Guardrail(compile_guardrail(present, IN_THREAD), present)
         policy, numbers = compile_guardrail(proposed, IN_THREAD), new_statements(present, proposed)
-        # The upgrade makes even an unchanged statement decide further requests with these actions.
-        self._widened = _OF_UPGRADE if region.version < features.GUARDED_LOGINS.since else frozenset()
 
         @cache
         def new_rules(action: str) -> Rules:
             denies = policy.rules(action, Meter(DECISION_STEPS_MAX))[0]  # A valid guardrail stays below that.
-            return tuple(rule for rule in denies if action in self._widened or rule.verdict.statement in numbers), ()
+            return tuple(rule for rule in denies if rule.verdict.statement in numbers), ()
 
         self._new = Guardrail(policy.with_rules(lambda action, _: new_rules(action)), proposed)
         self._affected = frozenset(action for action in map(proper_case, GUARDED_ACTIONS) if new_rules(action)[0])
@@ -281,7 +277,7 @@ class LossScan:
             question = AccessRequest(principal, action, resource.arn, resource.account, context)
             if (bound := new.bound(question)) is None:
                 continue
-            was = None if present is None or action in self._widened else present.bound(question)
+            was = None if present is None else present.bound(question)
             if was is None or was.access != DENIED:
                 statements = filter(None, (bound.statement, *(one.statement for one in bound.conditions)))
                 lost[bound.access == DENIED, tuple(one.number for one in statements)].append(action)

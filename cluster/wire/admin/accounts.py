@@ -55,7 +55,7 @@ class CreateScopedAccessKeyRequest(Shape, frozen=True, kw_only=True):
     name: KeyName | None = None
     """Says what the key is for. The default is its creator and date."""
     valid_seconds: Annotated[int, Range(60, KEY_VALID_S_MAX)] | None = None
-    """The time after which the key expires. A node of release 0.7.0 ignores it, so check the response's `expires`."""
+    """The time after which the key expires."""
 
 
 class CreateScopedAccessKeyResponse(CreateAccessKeyResponse, frozen=True, kw_only=True):
@@ -71,7 +71,7 @@ class DeactivateAccessKeyResponse(Shape, frozen=True, kw_only=True):
     """The access key is deactivated: no node of the region accepts it any more."""
 
     user_arn: str | None = None
-    """The user whose long-term access key it was, if any. Absent before region version 8."""
+    """The user whose long-term access key it was, if any."""
 
 
 class ListAccessKeysRequest(Shape, frozen=True, kw_only=True):
@@ -97,12 +97,12 @@ class AccessKeyEntry(Shape, frozen=True, kw_only=True):
     name: str | None = None
     """Absent for a user's access key."""
     creator: str | None = None
-    """A person's name, an access key id or a node. Absent for a user's key, and before region version 8."""
+    """A person's name, an access key id or a node. Absent for a user's key, and one from before region version 8."""
     person: str | None = None
     """The id of the person whose login led to the key, also through other access keys."""
     expires: UnixSeconds | None = None
     last_used: UnixSeconds | None = None
-    """For a user's key and, from region version 8 on, an operator's. It can be up to an hour too early."""
+    """For a user's key and an operator's. It can be up to an hour too early."""
 
 
 class ListAccessKeysResponse(Shape, frozen=True, kw_only=True):

@@ -101,8 +101,8 @@ class BackupStatus(Shape, frozen=True, kw_only=True):
     recovery_key: str | None = None
     """The recovery key's id. Absent if the region has none."""
     recovery_key_created: UnixSeconds | None = None
-    records_backups: bool
-    """Always true. Clients of release 0.7.0 require the field."""
+    records_backups: bool | None = None
+    """Always true. Only clients of release 0.8.0 require the field."""
     last_backup: UnixSeconds | None = None
     """The time of the state in the newest verified backup for this recovery key. Absent if there is none."""
     archive: ArchiveStatus | None = None

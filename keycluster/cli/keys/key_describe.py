@@ -30,8 +30,8 @@ if TYPE_CHECKING:  # A dataclass evaluates its fields' annotations, which would 
 GRANTS_MAX: Final = 100
 """The table counts only one page, because a key may have 50,000 grants."""
 GRANT_LINES_MAX: Final = 10
-_INAPPLICABLE: Final = ("UnsupportedOperationException", "KMSInvalidStateException", "UnknownOperationException")
-"""The errors for a part that this type of key, a key in this state, or an older release doesn't have."""
+_INAPPLICABLE: Final = ("UnsupportedOperationException", "KMSInvalidStateException")
+"""The errors for a part that this type of key, or a key in this state, doesn't have."""
 _OWNER_ONLY: Final = ("Aliases", "Tags", "Materials", "LastUsage")
 """No policy can let another account read these parts, so its description is complete without them."""
 

@@ -11,7 +11,7 @@ from keycluster.cli.common.key_names import with_key
 from keycluster.cli.common.output import CommandFailed, Output, when
 lazy from keycluster import KeyClient
 lazy from keycluster.cluster.wire.key_materials import KeyMaterial, ListKeyMaterialsResponse
-lazy from keycluster.cluster.wire.operations import GetKeyRotationStatusResponse, RotationsListEntry
+lazy from keycluster.cluster.wire.operations import GetKeyRotationStatusResponse
 
 DISABLED_CURRENT_TEXT: Final = "the current material is disabled, so the key encrypts nothing until it is rotated"
 
@@ -67,35 +67,28 @@ def _enable(options: argparse.Namespace, output: Output) -> None:
 
 
 def _rotations(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: KeyClient, key: str) -> tuple[Any, Any, ListKeyMaterialsResponse | None]:
-        status, rotations, listed = None, [], None
-        with suppress(keycluster.errors.UnknownOperationException):  # A node before release 0.8.0.
-            listed = await client.list_key_materials(key_id=key)
-        try:
+    async def act(client: KeyClient, key: str) -> tuple[Any, Any, ListKeyMaterialsResponse]:
+        status, rotations, listed = None, [], await client.list_key_materials(key_id=key)
+        with suppress(keycluster.errors.UnsupportedOperationException):  # AWS's operations exclude custom key stores.
             status = await client.get_key_rotation_status(key_id=key)
             pages = client.paginate(client.list_key_rotations, key_id=key, include_key_material="ALL_KEY_MATERIAL")
             rotations = [rotation async for page in pages for rotation in page.rotations]
-        except keycluster.errors.UnsupportedOperationException:  # AWS's operations exclude custom key stores.
-            if listed is None:
-                raise
         return status, rotations, listed
 
     (status, rotations, listed), _ = with_key(options, act)
     if not output.json:
-        print(*_status_lines(status), *(_material_notes(listed) if listed else ()), sep="\n")
-    materials = listed.materials if listed else rotations
+        print(*_status_lines(status), *_material_notes(listed), sep="\n")
+    materials = listed.materials
     columns = ["DATE", "TYPE", "MATERIAL", "STATE"]
     rows = [_row(one) for one in materials]
     if any(one.import_state for one in materials):
         columns += ["IMPORT", "EXPIRES", "DESCRIPTION"]
         for row, one in zip(rows, materials, strict=True):
             row += [one.import_state or "-", when(one.valid_to), one.key_material_description or "-"]
-    value = {"Status": status, "Rotations": rotations}
-    if listed is not None:
-        columns += ["DISABLED", "LAST USE"]
-        for row, material in zip(rows, listed.materials, strict=True):
-            row.extend(_use_cells(material))
-        value |= {"Materials": listed.materials, "UntrackedUntil": listed.untracked_until}
+    columns += ["DISABLED", "LAST USE"]
+    for row, material in zip(rows, materials, strict=True):
+        row.extend(_use_cells(material))
+    value = {"Status": status, "Rotations": rotations, "Materials": materials, "UntrackedUntil": listed.untracked_until}
     output.table(columns, rows, value=value)
 
 
@@ -117,7 +110,7 @@ def has_disabled_current(listed: ListKeyMaterialsResponse) -> bool:
     return any(one.key_material_state == "CURRENT" and one.disabled_date is not None for one in listed.materials)
 
 
-def _row(one: KeyMaterial | RotationsListEntry) -> list[str]:
+def _row(one: KeyMaterial) -> list[str]:
     return [
         when(one.rotation_date),
         one.rotation_type or "-",

@@ -24,7 +24,7 @@ from keycluster.health.region import CaFile, Operators, RegionHealth
 from keycluster.host.files import read_file
 from keycluster.host.text import read_text
 from keycluster.reports.listings import all_access_keys, all_bindings
-from keycluster.reports.theft_items import described_theft, latest_theft, theft_items
+from keycluster.reports.theft_items import latest_theft, theft_items
 
 _LABELS: Final = {"ok": "ok", "critical": "CRITICAL", "warning": "WARNING", "unknown": "NOT CHECKED"}
 _INDENT: Final = " " * 13
@@ -71,7 +71,7 @@ async def examine(region: Endpoints, seconds_max: float) -> RegionHealth:
     ca_file = await trio.to_thread.run_sync(_read_ca_file, region.ca_file, authority) if authority else None
     operators = await reports.ask_region(_read_operators)
     left = await reports.ask_region(_open_theft_items)
-    theft = await reports.ask_region(described_theft)
+    theft = await reports.ask_region(lambda client: client.describe_theft())
     await reports.test_address()
     health = replace(reports.health, rotation=rotation, own_clock_offset_s=offset_s, ca_file=ca_file)
     stolen = () if isinstance(theft, str) else theft.undeclared_nodes

@@ -5,20 +5,17 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-import msgspec
 from starlette.responses import Response
 
-from keycluster.client import errors
 from keycluster.client.key_material import BadMaterial, import_material, material_of, public_key_pem
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT
-from keycluster.cluster.wire.key_materials import KeyMaterial, ListKeyMaterialsResponse
 from keycluster.cluster.wire.material_ids import MATERIAL_ID_FORM, is_material_id
 from keycluster.console.changes import Change, change
 from keycluster.console.drafts import Done
 from keycluster.console.failures import attempt
 from keycluster.console.formatting import timestamp, url
 from keycluster.console.forms import BadInput
-from keycluster.console.key_header import all_material, key_facts, load_key_header
+from keycluster.console.key_header import key_facts, load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.reports import last_use
 from keycluster.reports.command_lines import command
@@ -39,19 +36,10 @@ async def material(page: Page) -> Response:
     header, client = await load_key_header(page), page.client
     key, status, history = header.metadata, None, None
     if key is None or key.key_spec == SYMMETRIC_DEFAULT:
-        history = await attempt(_materials(page))
+        history = await attempt(client.list_key_materials(key_id=page.path["key_id"]))
         if key is None or key.origin == "AWS_KMS":
             status = await attempt(client.get_key_rotation_status(key_id=header.key_id))
     return page.render("keys/material.html", header=header, tab="Key material", status=status, history=history)
-
-
-async def _materials(page: Page) -> ListKeyMaterialsResponse:
-    """A node before release 0.8.0 has only AWS's fields. The response's `key_arn` is then empty."""
-    try:
-        return await page.client.list_key_materials(key_id=page.path["key_id"])
-    except errors.UnknownOperationException:
-        entries = (msgspec.convert(msgspec.to_builtins(one), KeyMaterial) for one in await all_material(page))
-        return ListKeyMaterialsResponse(key_arn="", materials=tuple(entries))
 
 
 def _done(page: Page, text: str) -> Done:

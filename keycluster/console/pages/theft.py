@@ -15,7 +15,6 @@ from keycluster.console.page import Page, Section
 from keycluster.reports.command_lines import command
 from keycluster.reports.theft_items import (
     NEXT_COMMANDS,
-    described_theft,
     in_order,
     own_theft_items,
     theft_items,
@@ -75,7 +74,7 @@ async def _read(page: Page) -> _Report:
     """Only an operator asks for the region's report, so that the page leaves no denial in a tenant's trail."""
     if page.session.caller.is_operator and not page.audited:
         with suppress(AccessDeniedException):  # `is_operator` is also true if the region didn't tell.
-            described = await described_theft(page.session.client)
+            described = await page.session.client.describe_theft()
             page.account = None  # The report is about the region, not about the operator's own account.
             if (theft := described.theft) is not None:
                 return _Report(theft.declared, in_order(await theft_items(page.session.client)), theft)

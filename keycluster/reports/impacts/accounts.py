@@ -111,7 +111,7 @@ async def with_guardrail_losses(client: RegionOperations, impact: Impact, policy
     try:
         pages = client.paginate(client.preview_guardrail, policy=policy)
         losses = added_up([loss async for page in pages for loss in page.losses])
-    except (errors.AccessDeniedException, errors.UnknownOperationException) as error:
+    except errors.AccessDeniedException as error:
         unchecked = _UNCHECKED.format(error.message)
         return replace(impact, risks=(*impact.risks, unchecked), omissions=(unchecked,))
     effect = impact.effect if losses else f"{impact.effect} Nobody loses access."

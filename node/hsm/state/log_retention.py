@@ -16,7 +16,6 @@ import structlog
 import trio
 
 from keycluster.cluster.environment import Clock
-from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
 from keycluster.node.common.storage.retention_rule import (
     DATED,
@@ -28,7 +27,6 @@ from keycluster.node.common.storage.retention_rule import (
 )
 from keycluster.node.hsm.state.log import HsmLog
 from keycluster.node.hsm.state.log_files import file_name, read_frames
-from keycluster.node.hsm.state.member_reports import reported_version
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
@@ -105,9 +103,7 @@ class LogRetention:
         return list(takewhile(lambda number: number <= end, numbers))
 
     async def _latest_other_time(self) -> int:
-        since = hsm_features.SECOND_CLOCK.since
-        nodes = [node for node in self._state.others() if reported_version(self._state, node) >= since]
-        healths = await self._others.ask(ReadHealth(), Health, only=nodes)
+        healths = await self._others.ask(ReadHealth(), Health, only=self._state.others())
         return max((each.time for each in healths.values()), default=0)
 
     async def _trim(self, size: Space, limit: Space) -> None:

@@ -65,7 +65,6 @@ class StoreMaterial(msgspec.Struct, frozen=True, gc=False):
 
     key_id: KeyId
     name: bytes
-    """Empty if the HSM's release doesn't name materials."""
     encrypts: bool
 
 

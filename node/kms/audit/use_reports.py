@@ -13,11 +13,9 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster import features
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.identities import USER_KEY_PREFIX
-from keycluster.cluster.schema.keys.last_use import MATERIAL_MARK, NoteKeyUses, load_key_use
-from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.keys.last_use import NoteKeyUses, load_key_use
 from keycluster.cluster.state_machine.keys.last_use import USES_PER_COMMAND_MAX
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.node.kms.audit.key_uses import KeyUses, Use, key_id_in
@@ -119,15 +117,10 @@ class KeyUseReporter:
 
     def _is_tracked(self, name: str) -> bool:
         """Whether the region stores this last use. Nothing would delete the row of an account's root."""
-        view = self._consensus.view
-        if MATERIAL_MARK in name:
-            return region_version(view) >= features.DISABLED_MATERIAL.since
         if not name.startswith(USER_KEY_PREFIX):
             return True
-        if (key := load_access_key(view, name)) is None:
-            return False
-        is_operator = key.operator or bool(key.scope)
-        return bool(key.identity) or (is_operator and region_version(view) >= features.OPERATOR_LOGINS.since)
+        key = load_access_key(self._consensus.view, name)
+        return key is not None and bool(key.identity or key.operator or key.scope)
 
     async def _tell_slowly(self, uses: dict[str, Use]) -> bool:
         is_told = await self._tell(uses)

@@ -18,7 +18,7 @@ from keycluster.node.kms.startup.files import check_certificate, check_data
 from keycluster.node.kms.startup.findings import Finding, NextStart
 from keycluster.node.kms.startup.service import check_mounts, check_service
 from keycluster.node.kms.startup.stores import check_stores
-from keycluster.node.kms.startup.units import check_commands, check_units
+from keycluster.node.kms.startup.units import check_units
 from keycluster.node.kms.startup.variables import check_environment_file, check_variables
 
 
@@ -29,7 +29,6 @@ def _check_drop_ins(start: NextStart) -> Iterator[Finding]:
 
 CHECKS: Final = (
     check_service,
-    check_commands,
     _check_drop_ins,
     check_mounts,
     check_environment_file,

@@ -2,13 +2,11 @@
 
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from keycluster.node.common.system.paths import path_entries, service_user_ids
-from keycluster.node.kms.startup import systemd
-from keycluster.node.kms.startup.findings import Finding, NextStart, skipped, warning
+from keycluster.node.kms.startup.findings import Finding, skipped, warning
 from keycluster.node.kms.startup.systemd import UNITS, without_comments
 
 _OPENED_AS_ROOT: Final = re.compile(
@@ -20,30 +18,6 @@ _OPENED_AS_ROOT: Final = re.compile(
     )([/%].*?)[ \t]*$""",
     re.MULTILINE | re.VERBOSE,
 )
-_REMOVED_COMMANDS: Final = {
-    "node --config": "node run --config",
-    "backup --to": "backup create --to",
-    "hsm node": "hsm run",
-    "kubernetes-init": "kubernetes init-pod",
-    "kubernetes-kms": "kubernetes run-plugin",
-}
-"""The commands in the units of release 0.6.0 and earlier, and their replacements. An upgrade may leave such a unit."""
-_OTHER_OPTION: Final = re.compile(
-    r" --(?!config\b|to\b)[\w-]+(?:[= ](?!-|run |create |node |backup |hsm |kubernetes-)\S+)?"
-)
-
-
-def check_commands(start: NextStart) -> Iterator[Finding]:
-    """Finds the units that run a removed command. In the node's own unit, that is an error."""
-    files = [*systemd.UNITS.glob("*.service"), *systemd.UNITS.glob("*.service.d")]
-    for unit in sorted({file.name.removesuffix(".d") for file in files} | {start.service or ""} - {""}):
-        with suppress(OSError):  # `check_service` and `check_units` report an unreadable unit.
-            for line in systemd.unit_settings(unit).get("ExecStart", ()):
-                command = _OTHER_OPTION.sub("", " ".join(re.findall(r"[^\s\"']+", line)))
-                for old, new in _REMOVED_COMMANDS.items():
-                    if re.search(rf"\bkeycluster {old}\b", command):
-                        text = f"{unit} can't start, because `keycluster {old}` was removed: write `keycluster {new}`"
-                        yield Finding(text, is_error=unit == start.service)
 
 
 def check_units(directory: Path = UNITS) -> Iterator[Finding]:

@@ -29,7 +29,7 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
 def nodes_beside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[processes.Region]]:
     """Starts two single-process nodes: one from the commit `KEYCLUSTER_BESIDE`, and one from this checkout.
 
-    The previous release, 0.7.0, runs with its own Python and libraries.
+    The previous release, 0.8.0, runs with its own Python and libraries.
     """
     commit, folder = os.environ["KEYCLUSTER_BESIDE"], tmp_path_factory.mktemp("beside")
     with ExitStack() as stack:

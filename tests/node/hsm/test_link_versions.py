@@ -5,12 +5,14 @@ import re
 import msgspec
 import pytest
 
+from keycluster import errors
 from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.hsm import OLDEST_LINK_VERSION, HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_applications import Attributes, SetCryptoUser
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import DeleteUser, Facts, ReadFacts, RevokeCertificate, SetPassword
+from keycluster.node.hsm import commands as user_commands
 from keycluster.node.hsm import membership
 from keycluster.node.hsm.applications import commands
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked
@@ -18,10 +20,12 @@ from keycluster.node.hsm.state.member_reports import MemberReport, reported_vers
 from keycluster.officer import OfficerFailed
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.kms.linked_regions import EAST, operator_of, running_region
+from tests.support.node.kms.serving.key_stores.whole_nodes import create_store
 from tests.support.paths import TESTS
 
 TOO_OLD = OLDEST_LINK_VERSION - 1
-ADVICE = r"hsm-[ab] runs a release before 0\.7\.0: stop all members, install this release on each"
+ADVICE = r"hsm-[ab] runs a release before 0\.8\.0: stop all members, install this release on each"
 COMPARISON = re.compile(
     r"(link_version|session\.version|reported_version\(.*\)) *(<|>|==|!=)|_LINK_VERSION *[<>]|[<>]=? *\w+_LINK_VERSION"
 )
@@ -93,6 +97,23 @@ async def test_an_application_does_not_log_in_at_an_older_member(tmp_path, monke
         assert await code_of(client.generate_key(KeyType.P256, Usage.SIGN, Attributes())) is HsmCode.NOT_ALLOWED
         monkeypatch.setattr(commands, "HSM_LINK_VERSION", OLDEST_LINK_VERSION)
         await client.log_in("web", PASSWORD)
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_a_region_uses_no_older_member(tmp_path, monkeypatch):
+    async with (
+        hsm_cluster(tmp_path / "hsm") as cluster,
+        running_region(tmp_path / EAST, EAST, nodes=2) as region,
+        operator_of(region) as operator,
+    ):
+        store = await create_store(region, cluster)
+        key = (await operator.create_key(origin="AWS_CLOUDHSM", custom_key_store_id=store)).key_metadata.key_id
+        monkeypatch.setattr(user_commands, "HSM_LINK_VERSION", TOO_OLD)
+        for name in ("n0", "n1"):
+            await region.restart_with_hold(name, None)
+        with pytest.raises(errors.KmsError, match="cannot communicate with your CloudHSM cluster"):
+            await operator.encrypt(key_id=key, plaintext=b"x")
 
 
 @pytest.mark.virtual_time

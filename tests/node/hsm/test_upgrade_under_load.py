@@ -1,4 +1,4 @@
-"""A cluster of 0.7.0 is upgraded member by member, taken back, upgraded and rotated. Its clients keep their release."""
+"""A cluster of 0.8.0 is upgraded member by member, taken back, upgraded and rotated. Its clients keep their release."""
 
 import subprocess
 import threading
@@ -121,7 +121,7 @@ def link_versions(cluster: MixedCluster) -> list[int]:
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(tmp_path: Path, monkeypatch) -> None:
-    old = released_python("0.7.0")
+    old = released_python("0.8.0")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "password").write_text(PASSWORD)
     with ExitStack() as stack:

@@ -1,7 +1,6 @@
 """Suspensions and closures in complete nodes, with linked regions and custom key stores (decisions/accounts.md)."""
 
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import pytest
 import trio
@@ -11,9 +10,12 @@ from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.state_machine.region.copies import BEFORE_TRACKING
+from keycluster.cluster.versions import FIRST, Versions
 from keycluster.cluster.wire.hsm import Keys, ListKeys
+from keycluster.node.kms import member as member_process
 from keycluster.node.kms.serving.key_stores import deletions
 from keycluster.node.kms.upkeep.identity.access_keys import AccessKeySecret
+from keycluster.node.kms.upkeep.membership import version_raiser
 from keycluster.node.kms.upkeep.multi_region.problems import problems_of
 from keycluster.reports.impacts import NO_CHANGE, PERMANENT
 from keycluster.reports.impacts.copies import abandon_key_store
@@ -228,9 +230,11 @@ async def test_a_store_that_its_owner_deleted_with_deletions_pending_is_in_the_e
         assert await hsm_keys(cluster)
 
 
-async def test_a_region_of_version_7_calls_nothing_gone_and_then_lists_the_nodes_that_it_has_removed(tmp_path):
+async def test_a_region_from_version_7_lists_the_nodes_that_it_has_removed(tmp_path, monkeypatch):
+    for module in (member_process, version_raiser):
+        monkeypatch.setattr(module, "OLDEST_SERVED", 7)
     async with region_in_process(tmp_path) as region:
-        region.adjust = lambda config: replace(config, hold_version=7)
+        region.versions = dict.fromkeys(("n0", "n1"), Versions(FIRST, 7))
         await region.found("n0")
         await region.join("n1", az="a", role=MemberRole.LEARNER)
         await region.all_serve(voters=1)
@@ -240,10 +244,7 @@ async def test_a_region_of_version_7_calls_nothing_gone_and_then_lists_the_nodes
             await operator.create_key()
             await operator.close_account(account=ACCOUNT, pending_window_in_days=7)
             await erased(operator)
-            region.node("n0").member.upkeep.make_due()
-            await trio.sleep(60)
-            erasure = await erasure_when(operator, bool)
-            assert ("unknown" in copies(erasure)["node"], erasure.is_gone_from_region) == (True, False)
+        region.versions = {}
         await region.restart_with_hold("n0", None)
         async with operator_of(region) as operator:
             erasure = await erasure_when(operator, lambda erasure: "node" not in copies(erasure))

@@ -14,11 +14,8 @@ from msgspec.structs import replace
 
 from keycluster import errors
 from keycluster.client.login import NO_ACCESS_KEY
-from keycluster.cluster import features
 from keycluster.cluster.policies import trust
-from keycluster.cluster.schema.commands import NOT_YET_TEXT
 from keycluster.cluster.types import SECOND
-from keycluster.cluster.versions import FIRST, Versions
 from keycluster.cluster.wire import rolesanywhere as wire
 from keycluster.cluster.wire.iam import Tag
 from keycluster.console.policy_risks import identity_policy_risks
@@ -543,26 +540,3 @@ async def test_a_simulation_agrees_with_the_login_and_names_the_cause(tmp_path):
         for resource in (arn, arn[:-12] + 12 * "0"):
             asked = {"principal": "user/user0", "action_name": "rolesanywhere:GetTrustAnchor", "resource": resource}
             assert (await fleet.root.simulate_access(**asked)).allowed == (resource == arn)
-
-
-async def test_a_region_in_an_older_version_says_why_it_refuses(tmp_path):
-    async with region_in_process(tmp_path) as region:
-        region.versions = {"n0": Versions(FIRST, features.CERTIFICATE_LOGINS.since - 1)}
-        await region.found("n0")
-        async with client_of(region, "n0") as root:
-            api, arn = root.rolesanywhere, f"arn:aws:rolesanywhere:us-east-1:{ACCOUNT}:trust-anchor/{'0' * 36}"
-            login = {"trust_anchor_arn": arn, "profile_arn": arn, "role_arn": arn}
-            now = region.node("n0").member.consensus.cluster_time() // SECOND
-            for call in (
-                partial(api.create_trust_anchor, name="ca", source=ROOT.source),
-                partial(api.create_profile, name="db", role_arns=[]),
-                partial(api.disable_trust_anchor, trust_anchor_id="0"),
-                partial(api.delete_profile, profile_id="0"),
-                partial(api.import_crl, name="crl", trust_anchor_arn=arn, crl_data=ROOT.crl()),
-                partial(api.update_crl, crl_id="0", crl_data=ROOT.crl()),
-                partial(api.untag_resource, resource_arn=arn, tag_keys=["a"]),
-                partial(api.create_session, **login, certificate_proof=MACHINE.proof(now, **login)),
-            ):
-                with pytest.raises(errors.UnsupportedOperationException, match=NOT_YET_TEXT):
-                    await call()
-            assert not (await api.list_trust_anchors()).trust_anchors

@@ -1,4 +1,4 @@
-"""The check of a node's next start, and the changelog's command, find the spellings that release 0.8.0 removed."""
+"""The changelog's command finds the spellings that release 0.8.0 removed."""
 
 import re
 import shlex
@@ -7,34 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.node.kms.startup import systemd
-from keycluster.node.kms.startup.checks import CHECKS
-from keycluster.node.kms.startup.findings import NextStart
-from keycluster.node.kms.startup.units import check_commands
 from tests.support.paths import TESTS
 
 ROOT = TESTS.parent
-REMOVED = {
-    "node --config /etc/keycluster/node.toml": "node run",
-    "--json node --log-level debug \\\n  --config=/etc/keycluster/node.toml": "node run",
-    "backup --endpoints /etc/keycluster-backup/backup.json --to ${PLACE} --keep ${KEEP}": "backup create",
-    '--dir "/srv/region" backup --to=/backups': "backup create",
-    "hsm node --config /etc/keycluster/hsm-a.toml": "hsm run",
-    "kubernetes-init --settings settings.json": "kubernetes init-pod",
-    "kubernetes-kms --key=alias/kubernetes": "kubernetes run-plugin",
-}
-
-
-@pytest.fixture
-def units(tmp_path, monkeypatch):
-    monkeypatch.setattr(systemd, "UNITS", tmp_path)
-    monkeypatch.setattr(systemd, "_LASTING", (tmp_path,))
-    return tmp_path
-
-
-def findings(service="keycluster.service"):
-    assert check_commands in CHECKS
-    return list(check_commands(NextStart(config=None, config_file=Path(), variables=None, service=service)))
+REMOVED = (
+    "node --config /etc/keycluster/node.toml",
+    "--json node --log-level debug \\\n  --config=/etc/keycluster/node.toml",
+    "backup --endpoints /etc/keycluster-backup/backup.json --to ${PLACE} --keep ${KEEP}",
+    '--dir "/srv/region" backup --to=/backups',
+    "hsm node --config /etc/keycluster/hsm-a.toml",
+    "kubernetes-init --settings settings.json",
+    "kubernetes-kms --key=alias/kubernetes",
+)
 
 
 def found_by_changelog(*directories):
@@ -44,28 +28,10 @@ def found_by_changelog(*directories):
     return sorted(Path(line).name for line in run.stdout.splitlines())
 
 
-@pytest.mark.parametrize(("line", "replacement"), REMOVED.items())
-def test_a_unit_with_a_removed_command_is_reported(units, line, replacement):
-    (units / "mine.service").write_text(f"[Service]\nExecStart=/opt/keycluster/bin/keycluster {line}\n")
-    [own], [other] = findings("mine.service"), findings()
-    assert (own.kind, other.kind) == ("error", "warning")
-    assert re.fullmatch(rf"mine\.service can't start, .*: write `keycluster {replacement}.*`", own.text)
-    assert found_by_changelog(units) == ["mine.service"]
-
-
-@pytest.mark.parametrize("line", ["node --json run --config f", "backup --json create --to /backups"])
-def test_a_flag_before_the_verb_is_no_removed_command(units, line):
-    (units / "keycluster.service").write_text(f"[Service]\nExecStart=/usr/bin/keycluster {line}\n")
-    assert findings() == []
-
-
-def test_a_drop_in_decides_the_command(units):
-    (units / "keycluster.service").write_text("[Service]\nExecStart=/usr/bin/keycluster node --config f\n")
-    (drop_ins := units / "keycluster.service.d").mkdir()
-    (drop_ins / "a.conf").write_text("[Service]\nExecStart=\nExecStart=/usr/bin/keycluster node run --config f\n")
-    assert findings() == []
-    (drop_ins / "b.conf").write_text("[Service]\nExecStart=\nExecStart=/usr/bin/keycluster node --config f\n")
-    assert [finding.kind for finding in findings()] == ["error"]
+@pytest.mark.parametrize("line", REMOVED)
+def test_the_changelog_finds_a_unit_with_a_removed_command(tmp_path, line):
+    (tmp_path / "mine.service").write_text(f"[Service]\nExecStart=/opt/keycluster/bin/keycluster {line}\n")
+    assert found_by_changelog(tmp_path) == ["mine.service"]
 
 
 def test_the_changelog_finds_the_lists_of_a_manifest(tmp_path):
@@ -81,10 +47,5 @@ def test_the_changelog_finds_the_lists_of_a_manifest(tmp_path):
     assert found_by_changelog(tmp_path) == list(manifests)
 
 
-def test_our_units_and_manifests_have_no_removed_command(units):
-    for template in (ROOT / "keycluster/templates").glob("*.service"):
-        template.copy_into(units)
-    (units / "masked.service").symlink_to("/dev/null")
-    (units / "unreadable.service").mkdir()
-    assert findings() == []
-    assert found_by_changelog(units, ROOT / "deploy") == []
+def test_our_units_and_manifests_have_no_removed_command():
+    assert found_by_changelog(*(ROOT / "keycluster/templates").glob("*.service"), ROOT / "deploy") == []

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from keycluster import KeyClient, errors
+from keycluster import KeyClient
 from tests.support.region.cli_shell import CommandLine
 from tests.support.region.dev_region import REGION, dev_region
 from tests.support.trail.barrier import wait_for_trail
@@ -113,14 +113,3 @@ def test_disabled_current_material_is_pointed_out(cli, monkeypatch):
     for verb in ("describe", "rotations"):
         assert "the current material is disabled" in cli.ok(f"key {verb} {key}")
     assert "uses before 1970" in cli.ok(f"key rotations {key}")
-
-
-def test_an_older_node_still_describes_and_lists(cli, monkeypatch):
-    async def unknown(_client, **_fields):
-        raise errors.UnknownOperationException("ListKeyMaterials")
-
-    key = cli.ok("key create")
-    old = rotated(cli, key)
-    monkeypatch.setattr(KeyClient, "list_key_materials", unknown)
-    assert old in cli.ok(f"key rotations {key}")
-    cli.ok(f"key describe {key}")

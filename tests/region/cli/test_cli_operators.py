@@ -6,10 +6,9 @@ import time
 from functools import partial
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from keycluster import KeyClient, errors
+from keycluster import errors
 from keycluster.cluster.schema.iam.people import person_id
 from tests.support.officers import officer_options, run_approved
 from tests.support.region.cli_shell import CommandLine
@@ -227,20 +226,6 @@ def test_a_permanent_key_has_a_name_a_creator_an_expiry_and_a_last_use(cli):
 def test_a_bad_name_or_expiry_is_a_usage_error(cli, option):
     with pytest.raises(SystemExit, match="2"):
         cli.run(f"access-key create --account {ACCOUNT} --scope read {option}")
-
-
-def test_a_key_whose_expiry_an_older_node_ignored_is_deactivated(cli, monkeypatch):
-    real = KeyClient._call
-
-    def ignoring(client, operation, request, timeout):
-        if operation.name == "CreateScopedAccessKey":
-            request = msgspec.structs.replace(request, valid_seconds=None)
-        return real(client, operation, request, timeout)
-
-    monkeypatch.setattr(KeyClient, "_call", ignoring)
-    said = cli.fails(f"access-key create --account {ACCOUNT} --scope read --name old --expires 1d --save old.json")
-    assert ("ignored --expires" in said, Path("old.json").exists()) == (True, False)
-    assert [key["Active"] for key in cli.json("access-key list")["AccessKeys"] if key.get("Name") == "old"] == [False]
 
 
 @pytest.mark.slow

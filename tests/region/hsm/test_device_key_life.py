@@ -154,7 +154,7 @@ def encrypt_when_connected(kms, key):
 
 
 def test_a_cluster_of_the_last_release_adopts_and_replaces_a_device_key(tmp_path, devices):
-    old = released_python("0.7.0")
+    old = released_python("0.8.0")
     with dev_region(tmp_path / "region", "--nodes", "1", python=old) as region, ExitStack() as stack:
         site, kms = DeviceSite(tmp_path, stack, {}), region.boto3(region.node("n1"))
         site.python = old

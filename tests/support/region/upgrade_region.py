@@ -38,7 +38,7 @@ HERE = Path(__file__).parent
 
 
 class Release(StrEnum):
-    PREVIOUS = "0.7.0"
+    PREVIOUS = "0.8.0"
     TODAYS = "today's"
 
     @property

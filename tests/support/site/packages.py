@@ -14,7 +14,7 @@ from tests.support.released import COMMITS, unpack
 from tests.support.site.kept_directory import kept_directory
 
 HOST_PYTHON = Path(os.environ.get("KEYCLUSTER_HOST_PYTHON") or sys.base_prefix)
-"""The prefix of the Python on which release 0.7.0 runs. It must work on Debian 12, and be outside home directories."""
+"""The prefix of the Python for release 0.8.0's wheels. It must work on Debian 12, and be outside home directories."""
 NEXT_TARBALL = """
 tar -xf keycluster-*.tar.xz; name=$(echo keycluster-*/); rm keycluster-*.tar.xz
 sed --in-place '0,/^Version: .*/s//&.post1/' "$name"lib/*/site-packages/keycluster-*/METADATA
@@ -37,15 +37,14 @@ def build_packages(directory: Path) -> Packages:
 
 
 def build_released_packages(directory: Path) -> Path:
-    """Returns a checkout of release 0.7.0 with `wheels` and `dist`, built by its own tools but without compiling."""
+    """Returns a checkout of release 0.8.0 with `wheels` and `dist`, built by its own tools."""
     with kept_directory("KEYCLUSTER_PACKAGES", directory) as kept:
         if not any((checkout := kept / "released").glob("dist/*.deb")):
-            unpack(COMMITS["0.7.0"], checkout)
+            unpack(COMMITS["0.8.0"], checkout)
             script = """
                 "$0/bin/python3" -m venv .venv; PATH=.venv/bin:$PATH
                 pip wheel --quiet --wheel-dir wheels --require-hashes --requirement deploy/extras.lock
                 pip wheel --quiet --wheel-dir wheels --no-deps .
-                pip install --quiet --no-index --find-links wheels keycluster
-                python -m tools.package"""
+                make package PYTHON="$0/bin/python3" FORMATS=deb"""
             subprocess.run(["sh", "-ec", script, HOST_PYTHON], cwd=checkout, timeout=900, check=True)
     return checkout

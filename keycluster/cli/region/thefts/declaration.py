@@ -1,7 +1,6 @@
 """`theft declare`, and the part of `node remove --stolen` that follows the removal."""
 
 import argparse
-from collections.abc import Iterator, Sequence
 from typing import Final
 
 from keycluster import KeyClient
@@ -14,8 +13,6 @@ from keycluster.cli.region.rotation_progress import (
     until_rotated,
     warn_of_dropped_cross_certificate,
 )
-from keycluster.cluster.wire.admin import AccessKeyEntry
-from keycluster.reports.access_keys import owner_of
 from keycluster.reports.listings import all_access_keys
 from keycluster.reports.theft_items import latest_theft
 
@@ -51,18 +48,9 @@ def report_stolen_node(options: argparse.Namespace, output: Output, first_line: 
             *renewed_lines(rotation),
             "replace these secrets, which were on its disk:",
             *(f"  {secret}" for secret in OUTSIDE_SECRETS),
-            *(_steps_before_upgrade(keys) if theft is None else NEXT_STEPS),
+            *NEXT_STEPS,
         ]
         value = {"NodeId": options.node, "Rotation": rotation, "AccessKeys": keys, "OutsideSecrets": OUTSIDE_SECRETS}
         output.result(value | {"Theft": theft}, lines=lines)
 
     with_client(options, act)
-
-
-def _steps_before_upgrade(keys: Sequence[AccessKeyEntry]) -> Iterator[str]:
-    yield "the thief may have the secrets of these access keys. Replace them, operators' first:"
-    yield from (f"  {key.access_key_id}  {key.account}  {owner_of(key)}" for key in keys)
-    yield (
-        "the region can't record the theft before region version 8. Finish its upgrade, and then run "
-        "`keycluster theft declare` (docs/incidents/theft.md)"
-    )

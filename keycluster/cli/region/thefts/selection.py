@@ -12,7 +12,7 @@ from keycluster.reports.theft_items import latest_theft
 async def declared_theft(client: KeyClient) -> Theft:
     """Raises CommandFailed if there is none."""
     if (theft := await latest_theft(client)) is None:
-        hint = "`keycluster node remove NODE --stolen` or `keycluster theft declare` does that, from region version 8"
+        hint = "`keycluster node remove NODE --stolen` or `keycluster theft declare` does that"
         raise CommandFailed("no theft has been declared in this region", hint=hint)
     return theft
 

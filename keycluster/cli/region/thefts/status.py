@@ -17,7 +17,6 @@ from keycluster.cluster.wire.custody import CustodyStatus
 from keycluster.reports.last_use import if_allowed
 from keycluster.reports.theft_items import (
     NEXT_COMMANDS,
-    described_theft,
     in_order,
     own_theft_items,
     theft_items,
@@ -68,7 +67,7 @@ def show(options: argparse.Namespace, output: Output) -> int:
 async def _read(client: KeyClient, options: argparse.Namespace) -> _Report:
     kinds = tuple(dict.fromkeys(options.kind or ()))
     try:
-        described = await described_theft(client)
+        described = await client.describe_theft()
     except errors.AccessDeniedException:
         if options.accounts:
             raise CommandFailed("only an operator can give --account", hint="leave it out for your own") from None

@@ -29,7 +29,7 @@ from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmMessage, H
 from keycluster.node.kms.audit.call_result import CallResult, StoreMaterial
 from keycluster.node.kms.serving.api.fair_scheduler import FairScheduler
 from keycluster.node.kms.serving.api.route import PendingRequest, RequestOptions
-from keycluster.node.kms.serving.framework.key_store_request import KeyStoreRequest, unnamed_material
+from keycluster.node.kms.serving.framework.key_store_request import KeyStoreRequest
 from keycluster.node.kms.serving.framework.node_context import NodeContext
 from keycluster.node.kms.serving.key_stores.refusals import (
     as_modelled,
@@ -129,8 +129,7 @@ class StoreCalls:
                     deadline=deadline,
                     avoided=avoided,
                 )
-                is_named = sessions.names_materials(store, member)
-                await self._scheduled(calls, partial(self._take_answers, calls, member, answers, is_named=is_named))
+                await self._scheduled(calls, partial(self._take_answers, calls, member, answers))
         except NoHsmResponse as silent:
             for call in calls:
                 call.avoided |= {(store, silent.member)}
@@ -175,9 +174,8 @@ class StoreCalls:
                 self._advance(call, partial(self._again, call.waiting, call.terms))
 
     def _take_answers(
-        self, calls: Sequence[StoreCall], member: NodeId, answers: Sequence[HsmMessage | HsmRefusal], *, is_named: bool
+        self, calls: Sequence[StoreCall], member: NodeId, answers: Sequence[HsmMessage | HsmRefusal]
     ) -> None:
-        """`is_named` tells whether the HSM names the materials that it uses."""
         rest = iter(answers)
         for call in calls:
             refusal, own = None, []
@@ -189,8 +187,8 @@ class StoreCalls:
             if refusal is not None:
                 error = error_of_refusal(call.waiting.route.name, refusal)
                 is_worth_retrying = may_succeed_elsewhere(refusal)
-            elif (disabled := self._material_refusal(call, own, is_named=is_named)) is not None:
-                error, is_worth_retrying = disabled, not is_named  # Another HSM may have been upgraded.
+            elif (disabled := self._material_refusal(call, own)) is not None:
+                error, is_worth_retrying = disabled, False
             else:
                 self._advance(call, partial(call.ask.then, own))
                 continue
@@ -204,14 +202,13 @@ class StoreCalls:
             else:
                 call.result = error
 
-    def _material_refusal(self, call: StoreCall, answers: Sequence[HsmMessage], *, is_named: bool) -> KmsError | None:
+    def _material_refusal(self, call: StoreCall, answers: Sequence[HsmMessage]) -> KmsError | None:
         """Returns the error for a result that must not be used. Otherwise notes its material for the audit gate."""
         ask = call.ask
         if ask.key_id is None:
-            return unnamed_material() if ask.is_probe and not is_named else None
+            return None
         request, result = cast(Encrypt | Decrypt, ask.requests[0]), cast(Content, answers[0])
-        name = result.material or (request.key if is_named else b"")
-        used = StoreMaterial(ask.key_id, name, isinstance(request, Encrypt))
+        used = StoreMaterial(ask.key_id, result.material or request.key, isinstance(request, Encrypt))
         refusal = self._context.material_refusal(used)
         if refusal is None:
             call.materials += (used,)

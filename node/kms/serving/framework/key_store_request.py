@@ -6,7 +6,6 @@ from typing import Any, override
 from msgspec import Struct
 
 from keycluster.cluster.types import KeyId
-from keycluster.cluster.wire.errors import KmsError, KMSInvalidStateException
 from keycluster.cluster.wire.hsm import HsmMessage, HsmRequest
 
 
@@ -25,7 +24,7 @@ class KeyStoreRequest(Struct, frozen=True, gc=False):
     key_id: KeyId | None = None
     """The key that the only request encrypts or decrypts with. The result is refused if its material is disabled."""
     is_probe: bool = False
-    """Whether the request only asks for the name of a material, which an HSM of an older release doesn't give."""
+    """Whether the request only asks for the name of a material."""
     fallback: Struct | None = None
     """The response of a read that can do without the HSMs, for when they fail."""
 
@@ -33,11 +32,3 @@ class KeyStoreRequest(Struct, frozen=True, gc=False):
     def __repr__(self) -> str:
         """Omits `then`, which may hold a data key."""
         return f"KeyStoreRequest({self.store}, {self.requests})"
-
-
-def unnamed_material() -> KmsError:
-    """Returns the error for a result from an HSM that is too old to name its material, if the name is needed."""
-    return KMSInvalidStateException(
-        "An HSM of the CloudHSM cluster is too old to say which key material it uses, and so can't serve a key with "
-        "disabled material. Upgrade the HSMs."
-    )

@@ -49,7 +49,6 @@ from keycluster.node.kms.serving.caches.cached_key import CachedKey, raise_unava
 from keycluster.node.kms.serving.caches.credential import Credential
 from keycluster.node.kms.serving.caches.row_cache import Row, RowCache, oldest_of
 from keycluster.node.kms.serving.framework.authoriser import Authoriser
-from keycluster.node.kms.serving.framework.key_store_request import unnamed_material
 from keycluster.node.kms.upkeep.consensus.interface import ServerConsensus
 
 CACHE_BYTES_MAX = 40 * 1024 * 1024  # The default, which holds about 10,000 keys.
@@ -279,12 +278,10 @@ class NodeContext:
         return None
 
     def material_refusal(self, used: StoreMaterial) -> KmsError | None:
-        """Returns the error that replaces an HSM's result, if the material is disabled now, or may be."""
+        """Returns the error that replaces an HSM's result, if the material is disabled now."""
         key = self.cached_key(used.key_id)
         if key is None or not key.record.disabled_materials:
             return None
-        if not used.name:
-            return unnamed_material()
         return refusal_of_use(key.record, key.arn, used.name, encrypts=used.encrypts)
 
     def credential(self, access_key_id: str) -> Credential | None:

@@ -29,6 +29,7 @@ from keycluster.cluster.wire.hsm import (
     HsmMessage,
     HsmRefusal,
     HsmRequest,
+    check_link_version,
 )
 from keycluster.host.dialling.resolver import excluding_lookups
 from keycluster.node.common.hsm_protocol.link_client import HsmLink, HsmMember, LinkLost, connected
@@ -90,8 +91,6 @@ class MemberLink:
         """A one-line reason why the connection to the HSM is down."""
         self.refusal: HsmCode | None = None
         """The error code of the last login, or None if the HSM accepted it or didn't respond."""
-        self.version = 0
-        """The HSM's link version, as of the last login."""
         self.scope = trio.CancelScope()
         self._network = network
         self._jitter = jitter
@@ -168,7 +167,9 @@ class MemberLink:
                     access.member, network=self._network, identity=access.identity, tenant_ca=access.tenant_ca
                 ) as link:
                     scope.deadline = float("inf")
-                    self.version = (await link.log_in(KMS_USER, access.password)).version
+                    session = await link.log_in(KMS_USER, access.password)
+                    # An older HSM names no material, so a disabled one would pass for the key's original one.
+                    check_link_version(access.member.node, session.version)
                     self.refusal = None
                     return await self._stay(link)
             except LinkLost as lost:
@@ -178,7 +179,7 @@ class MemberLink:
                 # Retry even after a wrong password. Repeating the same one doesn't lock the user, and this HSM may not
                 # have received the region's password change yet.
                 self.refusal = refusal.code
-                return f"login refused: {refusal.code}"
+                return refusal.message if refusal.code is HsmCode.NOT_ENABLED else f"login refused: {refusal.code}"
         self.refusal = None
         return "the connection timed out"
 

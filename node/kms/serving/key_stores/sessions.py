@@ -17,7 +17,6 @@ from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy, Network
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire import hsm_features
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest
 from keycluster.cluster.wire.hsm_clusters import HsmHealth, HsmObjectCount
@@ -123,10 +122,6 @@ class StoreSession:
     @property
     def asked(self) -> int:
         return sum(link.asked for link in self._links.values())
-
-    def names_materials(self, member: NodeId) -> bool:
-        link = self._links.get(member)
-        return link is not None and link.version >= hsm_features.NAMED_MATERIALS.since
 
     async def health(self) -> tuple[HsmHealth, ...]:
         """Asks all HSMs concurrently."""
@@ -260,11 +255,6 @@ class KeyStoreSessions:
             return member, await link.ask_all(requests, request_ids=request_ids, deadline=deadline)
         except LinkLost as lost:
             raise NoHsmResponse(member, str(lost)) from None
-
-    def names_materials(self, store: str, member: NodeId) -> bool:
-        """Whether an empty `Content.material` from this HSM means the original material, and not an unknown one."""
-        session = self._sessions.get(store)
-        return session is not None and session.names_materials(member)
 
     async def health(self, store: str) -> tuple[HsmHealth, ...]:
         """Returns the health of each of the store's HSMs. Empty unless the store is connected."""

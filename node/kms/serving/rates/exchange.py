@@ -6,11 +6,9 @@ from typing import Protocol
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster import features
 from keycluster.cluster.consensus.peer_messages import CallCounts
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.quotas import default_rate_limit, load_account, rate_limit_of
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import AccountId, NodeId
 from keycluster.cluster.wire.admin import BusiestAccounts
 from keycluster.node.kms.serving.rates.busiest import Busiest
@@ -43,9 +41,8 @@ class CountExchange:
     def publish(self, counts: CallCounts) -> None:
         """Takes the counts of one of this node's processes."""
         self.take(self._node, counts)
-        if region_version(self._view) >= features.RATE_LIMITS.since:
-            for peer in self._peers.connected():
-                self._peers.send(peer, counts)
+        for peer in self._peers.connected():
+            self._peers.send(peer, counts)
 
     def take(self, node: NodeId, counts: CallCounts) -> None:
         self._busiest.add(counts, trio.current_time())
@@ -56,10 +53,7 @@ class CountExchange:
         reached = {self._node, *self._peers.connected()}
         return len(reached) / len(reached.union(self._voters()))
 
-    def busiest(self) -> BusiestAccounts | None:
-        """Returns None while nodes exchange no counts, because this node's would pass for the region's."""
-        if region_version(self._view) < features.RATE_LIMITS.since:
-            return None
+    def busiest(self) -> BusiestAccounts:
         now, default = trio.current_time(), default_rate_limit(self._view)
         owners = []
         for one in self._busiest.owners.busiest(now):

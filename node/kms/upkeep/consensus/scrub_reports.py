@@ -5,10 +5,8 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster import features
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.schema.region.copies import ReportScrub, scrubbed_index
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import LogIndex, NodeId
 from keycluster.node.kms.upkeep.consensus.interface import Consensus
 from keycluster.node.kms.upkeep.consensus.proposing import carry_out
@@ -46,7 +44,7 @@ class ScrubReporter:
             await self._has_news.wait()
 
     async def _report(self, index: LogIndex) -> None:
-        if region_version(self._consensus.view) < features.ERASURE_EVIDENCE.since or not self._consensus.may_serve():
+        if not self._consensus.may_serve():
             return
         # The WALs have the old pages until their scrub, and a snapshot or a backup may predate the deletions.
         if self._are_wals_scrubbed() and not await self._disk.run(self._has_copies):

@@ -12,14 +12,12 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from keycluster.cli.hsm import device_key as cli
 from keycluster.cluster.wire.hsm import (
-    KMS_USER,
     Content,
     Decrypt,
     Encrypt,
     GenerateRandom,
     HsmCode,
     HsmRefusal,
-    LogIn,
     MakeKey,
     Spread,
 )
@@ -245,10 +243,6 @@ async def test_a_member_enforces_the_conditions_of_an_adoption(tmp_path, device)
         asked = []
         key = await adopt(cluster, "k1", officer_with(cluster, "alice", "bob", asked=asked))
         assert f"{key}: if it is lost, their data is LOST" in asked[0].challenges[0].command
-
-
-def test_a_login_has_the_flag_that_a_member_of_release_0_7_0_requires():
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(LogIn(KMS_USER, "password"))) == [KMS_USER, "password", True]
 
 
 @pytest.mark.virtual_time

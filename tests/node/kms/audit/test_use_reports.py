@@ -271,16 +271,15 @@ async def test_a_roles_last_use_is_stored_until_the_role_is_deleted() -> None:
     assert load_key_use(region.machine.state, session.identity) is None
 
 
-@pytest.mark.parametrize("version", [7, 8])
-async def test_an_operators_key_has_a_last_use_from_version_8_on_and_a_roots_key_has_none(version: int) -> None:
-    region = ReportingRegion(version)
+async def test_an_operators_key_has_a_last_use_and_a_roots_key_has_none() -> None:
+    region = ReportingRegion()
     node, keys = Node(region, "life"), {"AKIAOPERATOR00000000": True, "AKIAROOT000000000000": False}
     for key, is_operator in keys.items():
         region.machine.apply(CreateAccessKey(new_access_key(key, ACCOUNT, operator=is_operator)))
         caller = replace(region.machine.caller, access_key_id=key)
         node.trail.note(CallResult(1, "ListKeys", None, None, None), caller, RequestOrigin(), REQUEST_ID)
     await node.reports.look()
-    assert ([region.use_of(key) is not None for key in keys], node.uses.noted) == ([version == 8, False], {})
+    assert ([region.use_of(key) is not None for key in keys], node.uses.noted) == ([True, False], {})
 
 
 async def test_each_material_has_one_row_however_a_response_names_it() -> None:
@@ -297,14 +296,6 @@ async def test_each_material_has_one_row_however_a_response_names_it() -> None:
         assert load_material_uses(region.machine.state, key_id, limit=9) == {material_id: region.use_of(key_id)}
         assert region.use_of(key_id).operation == "ReEncrypt"
     assert (node.uses.noted, node.uses.last_of_materials(encrypted.key_id)) == ({}, {})
-
-
-async def test_an_older_region_is_told_of_no_material() -> None:
-    region = ReportingRegion(7)
-    node = Node(region, "life")
-    node.answers("Encrypt", region.ask("Encrypt", key_id=region.create_key(), plaintext=b"x"))
-    await node.reports.look()
-    assert (region.reported(), node.uses.noted) == ([1], {})
 
 
 def test_a_keys_unreported_materials_are_bounded() -> None:

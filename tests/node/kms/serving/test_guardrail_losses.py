@@ -6,14 +6,12 @@ from uuid import UUID
 import msgspec
 import pytest
 import trio
-from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.action_names import GUARDED_ACTIONS
 from keycluster.cluster.authorisation.analysis import guardrail_losses
 from keycluster.cluster.schema.accounts.guardrail import SetGuardrail
 from keycluster.cluster.schema.commands import PARAMS_HASH_BYTES
 from keycluster.cluster.schema.iam.oidc_providers import CreateProvider
-from keycluster.cluster.schema.records import ONLY_ROW, Table, store
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException, ValidationException
@@ -95,17 +93,10 @@ def test_access_that_has_ended_already_and_unchanged_statements_are_no_loss(regi
     assert losses(region, office, only("999999999999")) == []
 
 
-def test_before_the_upgrade_an_unchanged_statement_may_end_logins_and_replicas(region):
+def test_an_unchanged_statement_on_all_actions_is_no_loss(region):
     office = deny("*", Condition={"NotIpAddress": {"aws:SourceIp": "203.0.113.0/24"}})
     region.change(SetGuardrail(policy(office)))
     assert losses(region, office) == []
-    store(region.identities.state, Table.REGION, ONLY_ROW, replace(region.identities.region, version=7))
-    region.hear()
-    lost = {action for one in losses(region, office) for action in one.actions}
-    assert {"sts:AssumeRoleWithWebIdentity", "kms:CreateKey"} <= lost
-    assert "kms:Decrypt" not in lost
-    with pytest.raises(MalformedPolicyDocumentException, match="needs region version 8"):
-        losses(region, office | {"Principal": "*"})
 
 
 def test_conditions_on_a_key_are_evaluated_and_those_on_a_request_are_uncertain(region):

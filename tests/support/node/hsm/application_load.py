@@ -2,7 +2,7 @@
 
     PYTHON application_load.py CREDENTIALS PASSWORD
 
-It uses only the API of release 0.7.0, so that either release can run it. It prints a line for each round.
+It uses only the API of release 0.8.0, so that either release can run it. It prints a line for each round.
 """
 
 import sys

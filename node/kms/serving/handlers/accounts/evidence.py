@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from keycluster.cluster import features
 from keycluster.cluster.environment import ObjectStoreFailed
 from keycluster.cluster.schema.accounts.records import SuspensionRecord, due_closure, keys_of, must_outlive_closure
 from keycluster.cluster.schema.iam.services import service_of
@@ -22,7 +21,6 @@ from keycluster.cluster.schema.region.copies import (
     shared_index,
 )
 from keycluster.cluster.schema.region.members import MemberState, load_members
-from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.region.rotation import load_rotation
 from keycluster.cluster.state_machine.accounts.erasure import has_keys, has_rows
 from keycluster.cluster.types import SECOND, AccountId, LogIndex
@@ -110,13 +108,10 @@ def _waiting(view: StateReader, account: AccountId, closure: SuspensionRecord) -
 
 
 def _members(view: StateReader, closure: SuspensionRecord) -> Iterator[admin.RemainingCopy]:
-    is_reported = region_version(view) >= features.ERASURE_EVIDENCE.since
     # Members scrub up to the last deletion. Before version 8, an erasure's own entry didn't count as one.
     needed = min(closure.erased_index, load_rotation(view).erased_at)
     for member in load_members(view):
-        if not is_reported:
-            yield _holder("node", member.node, f"node {member.node}: unknown until the region has version 8")
-        elif member.state is not MemberState.REMOVED and scrubbed_index(view, member.node) < needed:
+        if member.state is not MemberState.REMOVED and scrubbed_index(view, member.node) < needed:
             text = f"node {member.node}: it hasn't scrubbed its disk yet, which a running node does within a day"
             yield _holder("node", member.node, text)
 

@@ -7,9 +7,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster import features
 from keycluster.cluster.authorisation.analysis.guardrail_losses import LossScan, Position
-from keycluster.cluster.authorisation.guardrail import as_identity_policy
 from keycluster.cluster.authorisation.request_context import Sender
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.authorisation.void_restrictions import check_guardrail_restrictions
@@ -20,7 +18,7 @@ from keycluster.cluster.schema.region.custody import load_quorum
 from keycluster.cluster.state_machine.accounts.guardrail import check_guardrail
 from keycluster.cluster.types import SECOND, ClusterTime, KeyId
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import MalformedPolicyDocumentException, NotFoundException, ValidationException
+from keycluster.cluster.wire.errors import NotFoundException, ValidationException
 from keycluster.cluster.wire.guardrail_losses import loss_sentences
 from keycluster.node.kms.serving.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 
@@ -48,8 +46,7 @@ async def set_guardrail(
     losses = ""
     if text := call.request.policy:
         present = await _check(node, text)
-        is_known = node.context.region_record.version >= features.GUARDRAIL_CHANGES.since
-        if is_known and (await node.read(load_quorum)).threshold:
+        if (await node.read(load_quorum)).threshold:
             losses = await _losses_for_officers(node, call.caller, present, call.request.policy)
     await node.propose(call, SetGuardrail(text or None, losses))
     return admin.SetGuardrailResponse()
@@ -75,8 +72,6 @@ async def preview_guardrail(
 async def _check(node: OperatorContext, text: str) -> str | None:
     """Raises KmsError unless the text can be the new guardrail. Returns the present one."""
     version = node.context.region_record.version
-    if version < features.GUARDRAIL_PRINCIPALS.since and as_identity_policy(text) != text:
-        raise MalformedPolicyDocumentException('Remove "Principal": "*", which needs region version 8')
     await node.read(lambda view: check_guardrail(view, text, version))
     stored = await node.read(lambda view: load_guardrail(view, node.context.region_record))
     present = None if stored is None else stored.policy

@@ -5,8 +5,7 @@ from typing import Final
 
 from cryptography import x509
 
-from keycluster.cluster import features
-from keycluster.cluster.schema.commands import NOT_YET_TEXT, certificate_caller
+from keycluster.cluster.schema.commands import certificate_caller
 from keycluster.cluster.schema.roles_anywhere.logins import CREATE_SESSION, CreateSession
 from keycluster.cluster.schema.roles_anywhere.records import ANCHORS
 from keycluster.cluster.state_machine.roles_anywhere.logins import UNTRUSTED_TEXT, authorise_certificate
@@ -16,7 +15,6 @@ from keycluster.cluster.wire.arn import account_of
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
     KMSInternalException,
-    UnsupportedOperationException,
     ValidationException,
 )
 from keycluster.node.kms.serving.certificates.chains import (
@@ -52,16 +50,9 @@ def known_time(call: Invocation) -> ClusterTime:
     return now
 
 
-def check_supported(call: Invocation) -> None:
-    """Refuses the call in an older region, where a handler would only report that the anchor doesn't exist."""
-    if call.node.region_record.version < features.CERTIFICATE_LOGINS.since:
-        raise UnsupportedOperationException(NOT_YET_TEXT)
-
-
 def create_session(call: Invocation, request: wire.CreateSessionRequest) -> CreateSession:
     now = known_time(call)
     with retryable_unless(call.node.consensus.may_serve()):  # Rule L3: before the state is read.
-        check_supported(call)
         with reading("The certificate"):
             body = _verified(call, request, now)
         authorise_certificate(call.node.view, call.node.region_record, now, caller_of(body, call.caller), body)

@@ -38,7 +38,7 @@ from keycluster.node.kms.serving.framework.slow import Cost, in_thread
 from keycluster.node.kms.serving.handlers.iam.aws_policy_names import check_known
 from keycluster.node.kms.serving.handlers.iam.sessions import retryable_unless
 from keycluster.node.kms.serving.handlers.restrictions import refuse_void_restrictions
-from keycluster.node.kms.serving.handlers.roles_anywhere.logins import check_supported, known_time
+from keycluster.node.kms.serving.handlers.roles_anywhere.logins import known_time
 
 
 def _targets(call: Invocation) -> Targets:
@@ -149,7 +149,6 @@ def list_profiles(call: Invocation, request: wire.ListRequest) -> wire.ListProfi
 def import_crl(call: Invocation, request: wire.ImportCrlRequest) -> commands.ImportCrl:
     tags, arn = stored_tags(request.tags), request.trust_anchor_arn
     with retryable_unless(call.node.consensus.may_serve()):
-        check_supported(call)
         call.authorise_on("*", request_tags(tags))
         revocations = _revocations(call, request.crl_data, _targets(call).referenced(ANCHORS, arn))
     is_enabled = request.enabled is not False
@@ -161,7 +160,6 @@ def update_crl(call: Invocation, request: wire.UpdateCrlRequest) -> commands.Upd
         return commands.UpdateCrl(request.crl_id, request.name, None, None)
     targets = _targets(call)
     with retryable_unless(call.node.consensus.may_serve()):
-        check_supported(call)
         crl = targets.find(CRLS, request.crl_id)
         anchor = targets.referenced(ANCHORS, ANCHORS.arn(targets.region, crl.account, crl.anchor))
         return commands.UpdateCrl(crl.id, request.name, request.crl_data, _revocations(call, request.crl_data, anchor))

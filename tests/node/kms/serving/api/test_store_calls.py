@@ -40,10 +40,6 @@ class Hsms(KeyStoreSessions):
         self.refuses: dict[tuple[NodeId, type[HsmRequest]], HsmCode] = {}
         self.asked: list[NodeId] = []
         self.material = b""
-        self.old: set[NodeId] = set()
-
-    def names_materials(self, store: str, member: NodeId) -> bool:
-        return member not in self.old
 
     def is_ready(self, store: str, avoided: Collection[NodeId] = ()) -> bool:
         return bool({A, B} - set(avoided))
@@ -69,7 +65,7 @@ class Hsms(KeyStoreSessions):
 
     def _answer(self, member: NodeId, request: HsmRequest) -> HsmMessage | HsmRefusal:
         code = self.refuses.get((member, type(request)))
-        result = Content(bytes(30), b"" if member in self.old else self.material)
+        result = Content(bytes(30), self.material)
         return result if code is None else HsmRefusal(code, "device key k" * (code is HsmCode.TOKEN_FAILED))
 
 
@@ -210,16 +206,7 @@ async def test_material_that_is_disabled_while_a_response_waits_gives_nothing(re
     assert (answer.error, released.response, released.error.code) == (None, None, "KMSInvalidStateException")
 
 
-async def test_an_hsm_that_names_no_material_serves_no_key_with_disabled_material(region: StoreRegion) -> None:
-    region.hsms.old = {A}
-    assert ((await region.encrypt()).error, region.hsms.asked) == (None, [A])
-    disable(region, LATER)
-    assert ((await region.encrypt()).error, region.hsms.asked) == (None, [A, A, B])
-    region.hsms.old = {A, B}
-    assert "Upgrade the HSMs" in (await region.encrypt()).error.message
-
-
-@pytest.mark.parametrize("trouble", ["old", "failing", "disconnected"])
+@pytest.mark.parametrize("trouble", ["failing", "disconnected"])
 async def test_materials_are_listed_without_the_hsms(region: StoreRegion, trouble: str) -> None:
     async def states() -> list[str]:
         answer = await region.answer("ListKeyMaterials", ListKeyMaterialsRequest(key_id=region.key.key_id))
@@ -228,9 +215,7 @@ async def test_materials_are_listed_without_the_hsms(region: StoreRegion, troubl
 
     region.hsms.material = LATER
     assert await states() == ["NON_CURRENT", "CURRENT"]
-    if trouble == "old":
-        region.hsms.old = {A, B}
-    elif trouble == "failing":
+    if trouble == "failing":
         region.hsms.refuses = dict.fromkeys([(A, Encrypt), (B, Encrypt)], HsmCode.AWAITS_BACKUP)
     else:
         store = replace(region.context.key_store(STORE), state=ConnectionState.DISCONNECTED)
