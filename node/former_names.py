@@ -1,8 +1,6 @@
-"""Resolves the module names by which a running node of 0.7.0 starts its child processes.
+"""Resolves the two modules that a running node of release 0.8.0 imports to try the installed program.
 
-pip replaces the code under a running node, whose next child then runs this release. Without these names, that node
-couldn't pack or search its audit trail until its restart. Regions upgrade one release at a time, so 0.9.0 needs only
-the two names in `node/kms/startup/program.py`.
+Later releases use `keycluster/child.py`, so this file goes once 0.8.0 is no longer the previous release.
 """
 
 from collections.abc import Sequence
@@ -11,16 +9,8 @@ from importlib.util import find_spec, spec_from_file_location
 from typing import Final
 
 MOVED: Final = {
-    "keycluster.node.audit.packing": "keycluster.node.kms.audit.packing",
-    "keycluster.node.audit_tools.lookup.merge_process": "keycluster.trail.lookup.merge_process",
-    "keycluster.node.audit_tools.lookup.process": "keycluster.trail.lookup.process",
     "keycluster.node.daemon.kms": "keycluster.node.kms.daemon",
     "keycluster.node.object_stores.bucket": "keycluster.node.common.object_stores.bucket",
-    "keycluster.node.operations.private_key_check": "keycluster.node.kms.serving.private_key_check",
-    "keycluster.node.run": "keycluster.node.kms.run",
-    "keycluster.node.seals.pkcs11_helper": "keycluster.node.common.seals.pkcs11_helper",
-    "keycluster.node.system.page_cache": "keycluster.node.common.system.page_cache",
-    "keycluster.node.system.row_sum_process": "keycluster.node.common.system.row_sum_process",
 }
 
 

@@ -1,9 +1,6 @@
-"""The name by which a node starts a request server process (`node/kms/processes/daemon.py`).
+"""A request server's process (`node/kms/processes/daemon.py`): RELEASE LOG_LEVEL LOG_FORMAT INHERITANCE.
 
-    python -m keycluster.cli.request_server_process RELEASE LOG_LEVEL LOG_FORMAT INHERITANCE
-
-Another release may have been installed since the node started. So every release must have this module, and take the
-release as its first argument.
+Another release may have been installed since the node started, so every release takes the release first.
 """
 
 import sys

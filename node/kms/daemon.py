@@ -17,6 +17,7 @@ from typing import Final, cast
 import structlog
 import trio
 
+from keycluster.child import child_command
 from keycluster.cluster.command_failure import CommandFailed, reason
 from keycluster.cluster.consensus.replica import StateDiverged
 from keycluster.cluster.consensus.witness import RolledBack
@@ -165,8 +166,8 @@ def _check_hold(config: NodeConfig, state: StateReader) -> None:
 
 
 def _children(config: NodeConfig, environment: Environment, logging: Logging) -> RealChildren:
-    python = [sys.executable, "-P", "-m", REQUEST_SERVER_MODULE]  # -P: don't import from the working directory.
-    command = [*python, build_on_disk(), logging.level, "json" if logging.json else "text"]
+    log_format = "json" if logging.json else "text"
+    command = [*child_command(REQUEST_SERVER_MODULE), build_on_disk(), logging.level, log_format]
     return RealChildren(command, data=config.data, network=cast(RealNetwork, environment.network), log=logging.file)
 
 

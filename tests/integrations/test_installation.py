@@ -134,7 +134,7 @@ def test_an_upgrade_leaves_a_running_node_its_files(site: Site) -> None:
         dpkg-deb -Znone --build next next.deb
         """
     )
-    node, servers = main_pid(site, "b"), "pgrep --full 'request_server_proces[s]' || true"
+    node, servers = main_pid(site, "b"), "pgrep --full 'request-serve[r]' || true"
     for _ in range(2):  # The previous release is kept in any case.
         assert "runs the previous release" in machine.run("dpkg --install next.deb")
     old = machine.run(servers).split()

@@ -25,9 +25,7 @@ TESTS = Path(__file__).resolve().parents[1]
 PROGRAMS = (
     ["-m", "keycluster"],
     ["-P", "-m", "keycluster"],
-    ["-P", "-m", "keycluster.node.kms.audit.packing"],
-    ["-P", "-m", "keycluster.trail.lookup.process"],
-    ["-P", "-m", "keycluster.node.hsm.token.pkcs11.worker"],
+    *(["-P", "-m", "keycluster.child", name] for name in ("audit-packing", "audit-lookup", "token-worker")),
     ["-m", "tests.support.region.killed_command"],
     [str(TESTS / "stored/later.py")],
     [str(TESTS / "support/region/long_timing.py")],
@@ -182,6 +180,8 @@ def _run(words: list[str]) -> int:
         if words[0].startswith("-"):
             sys.argv = words[words.index("-m") + 1 :]
             sys.path.append(str(TESTS.parent))
+            if sys.argv[0] == "keycluster.child":
+                sys.modules.pop(import_module(sys.argv[0]).PROGRAMS[sys.argv[1]], None)
             sys.modules.pop(sys.argv[0], None)  # runpy would warn of a module that is already imported.
             runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
         else:

@@ -27,6 +27,7 @@ import msgspec
 import trio
 from msgspec import Struct
 
+from keycluster.child import child_command
 from keycluster.node.common.seals.sealing import SealError, SealUnavailable
 from keycluster.node.common.settings.seals import CREDENTIALS_VARIABLE, SealConfig, SealKind
 
@@ -180,7 +181,7 @@ def call_helper(seal: SealConfig, request: HelperRequest) -> HelperResponse:
     """Runs the helper of a `pkcs11` or `kms` seal, and returns its successful response. Raises `SealError`."""
     label = "the PKCS #11 module" if seal.kind is SealKind.PKCS11 else "the call to the key service"
     result = _run(
-        [sys.executable, "-P", "-m", HELPERS[seal.kind]],  # -P prevents imports from the working directory.
+        child_command(HELPERS[seal.kind]),
         seal,
         label=label,
         inherited=HELPER_VARIABLES,

@@ -2,13 +2,13 @@
 
 import os
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 
 import trio
 
+from keycluster.child import child_command
 from keycluster.cluster.environment import HelperFailed
 from keycluster.node.common.system.memory_budget import jobs_max
 from keycluster.node.common.system.operating_system import IS_LINUX, allowed_cores
@@ -68,7 +68,7 @@ async def piped_process(
     """
     try:
         process = await trio.lowlevel.open_process(
-            _command(module),
+            child_command(module),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**_inherited(), **variables},
@@ -86,10 +86,6 @@ async def piped_process(
             await process.wait()
 
 
-def _command(module: str) -> list[str]:
-    return [sys.executable, "-P", "-m", module]  # -P: don't import modules from the working directory.
-
-
 def _inherited() -> dict[str, str]:
     return {name: os.environ[name] for name in HELPER_VARIABLES if name in os.environ}
 
@@ -104,7 +100,7 @@ class _WhenIdle:
 
 
 async def _run_process(module: str, question: bytes, starting: trio.TaskStatus[trio.Process]) -> bytes:
-    return await run_program(module, _command(module), question, starting)
+    return await run_program(module, child_command(module), question, starting)
 
 
 async def run_program(

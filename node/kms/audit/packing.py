@@ -4,7 +4,7 @@ Each of these log files also gets a summary (`summaries/`), unless it is small.
 
 Rendering and compressing cost far more than creating records, so a node runs this in a separate process:
 
-    python -m keycluster.node.kms.audit.packing        request on stdin, result on stdout, both msgpack
+    python -m keycluster.child audit-packing        request on stdin, result on stdout, both msgpack
 
 Packing is deterministic. If a node crashes between delivering a file and deleting its segment, the file is delivered
 again with the same name and content.

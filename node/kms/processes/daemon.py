@@ -1,4 +1,4 @@
-"""The process of an additional request server. Only a node starts it, as `keycluster.cli.request_server_process`."""
+"""The process of an additional request server. Only a node starts it, through `keycluster/child.py`."""
 
 import signal
 import sys

@@ -14,10 +14,17 @@ from keycluster.node.common.system.helpers import run_program
 from keycluster.node.common.system.installation import PACKAGE_DIRECTORY, is_packaged
 from keycluster.node.kms.startup.findings import Finding, skipped
 
-LOAD_NODE: Final = "import keycluster.__main__, keycluster.node.main, keycluster.node.daemon.kms"
-"""This code also runs in the next and in the previous release, so it has 0.7.0's names (`node/former_names.py`)."""
-LOAD_BUCKET: Final = "import keycluster.node.object_stores.bucket"
-"""A node imports its S3 client, which is an optional package, only when it opens a bucket."""
+LOAD_NODE: Final = """
+try:
+    from keycluster.child import load_node
+except ModuleNotFoundError:  # The way back to release 0.8.0.
+    import keycluster.__main__, keycluster.node.main, keycluster.node.kms.daemon
+    if {has_bucket}:
+        import keycluster.node.common.object_stores.bucket
+else:
+    load_node(has_bucket={has_bucket})
+"""
+"""This code also runs in the next and in the previous release."""
 LOAD_S_MAX: Final = 60.0
 
 
@@ -28,7 +35,7 @@ async def try_program(*, has_bucket: bool, launcher: Path | None = None) -> Find
         try:
             if launcher is not None:
                 await run_program(str(launcher), [str(launcher), "--version"])
-            await run_program(python[0], [*python, "-c", f"{LOAD_NODE}; {LOAD_BUCKET}" if has_bucket else LOAD_NODE])
+            await run_program(python[0], [*python, "-c", LOAD_NODE.format(has_bucket=has_bucket)])
         except HelperFailed as failure:
             return Finding(f"the installed program fails ({failure}): install Keycluster again")
         return None

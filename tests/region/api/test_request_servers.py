@@ -339,7 +339,7 @@ async def test_a_damaged_row_that_only_another_process_reads_stops_the_node(host
 
 
 def test_a_process_of_another_release_does_not_serve() -> None:
-    command = [sys.executable, "-m", "keycluster.cli.request_server_process", "0.0.1", "info", "text", "{}"]
+    command = [sys.executable, "-m", "keycluster.child", "request-server", "0.0.1", "info", "text", "{}"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S_MAX, check=False)
     assert done.returncode == 1
     assert done.stderr == "keycluster: the node runs 0.0.1, and another release is installed: restart it\n"

@@ -13,7 +13,6 @@ import pytest
 from botocore.exceptions import BotoCoreError, ClientError
 
 from keycluster import SyncKeyClient
-from keycluster.node.hsm.token.device.client import PROGRAM
 from tests.support.node.hsm.token.devices import copy_device, device_table, put_keys, softhsm_device
 from tests.support.region.dev_region import dev_region
 from tests.support.region.device_site import DeviceSite, store_key
@@ -51,7 +50,7 @@ def restart(site, directory, name, device=None):
 
 def worker_of(node):
     children = (pid for each in Path(f"/proc/{node.pid}/task").glob("*/children") for pid in each.read_text().split())
-    return next(int(pid) for pid in children if PROGRAM in Path(f"/proc/{pid}/cmdline").read_text())
+    return next(int(pid) for pid in children if "device-worker" in Path(f"/proc/{pid}/cmdline").read_text())
 
 
 @contextmanager

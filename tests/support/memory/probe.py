@@ -78,6 +78,6 @@ def install(directory: str, *, has_small_caches: bool) -> None:
     if has_small_caches:
         small_caches.install()
     words = sys.orig_argv[sys.orig_argv.index("-m") + 1 :]
-    name = words[1] if words[0] == "keycluster" else words[0].rpartition(".")[2]
+    name = words[1]
     listener = socket.create_server(f"{directory}/{name}.{os.getpid()}.sock", family=socket.AF_UNIX)
     threading.Thread(target=_serve, args=(listener,), daemon=True).start()

@@ -29,7 +29,7 @@ ROUNDS = 5
 
 SITE = """
 import sys
-if {{"keycluster", "keycluster.cli.request_server_process"}} & set(sys.orig_argv):
+if {{"keycluster", "request-server"}} & set(sys.orig_argv):
     sys.path.append({root!r})
     from tests.support.memory import probe
     probe.install({directory!r}, has_small_caches={has_small_caches})

@@ -1,4 +1,4 @@
-"""The worker process that loads a PKCS #11 module: `python -m keycluster.node.hsm.token.pkcs11.worker`.
+"""The worker process that loads a PKCS #11 module: `python -m keycluster.child token-worker`.
 
 It is single-threaded, reads calls from standard input and writes responses to standard output (`messages.py`). It exits
 at the end of its input, when a call times out, and after any failure of the module, so that its replacement starts with
