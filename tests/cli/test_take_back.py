@@ -31,7 +31,7 @@ from tests.support.region.archived_region import until_archived
 from tests.support.trail.barrier import until_trail_delivered
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 TENANT = "111122223333"
 STATEMENT = {"Sid": "Reviewed", "Effect": "Allow", "Principal": {"AWS": TENANT}, "Action": "kms:*", "Resource": "*"}

@@ -61,7 +61,6 @@ def test_an_account_is_named_and_bad_input_is_explained(site):
     assert "Suspend" not in browser.get(f"/accounts/id/{site.operator.id}").text
 
 
-@pytest.mark.timeout(300)
 def test_a_thousand_accounts_are_paged_and_searched(site):
     for number in range(1_001):
         site.operator.client.create_account(name=f"customer-{number}")

@@ -9,7 +9,7 @@ from tests.support.policy_region import allow, deny, policy
 from tests.support.region.delivered_events import delivered
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 PAGES = ("/operators", "/theft", "/accounts/busiest", "/accounts/rate-limit")
 

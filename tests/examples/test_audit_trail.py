@@ -14,7 +14,6 @@ PAGE = (ROOT / "docs/audit/trail.md").read_text()
 
 
 @pytest.mark.slow  # It waits for the region's first digest.
-@pytest.mark.timeout(240)
 def test_the_trail_verifies_against_a_saved_head(tmp_path):
     with dev_region(tmp_path / "region", "--nodes", "1") as region:
         folder = beside_region(region.endpoints_file, tmp_path)

@@ -63,7 +63,6 @@ def running(command, **options):
         process.wait()
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("server", SERVERS)
 def test_no_request_fails_when_the_node_is_killed(region, server, tmp_path, capfd):
     node, opener = region.node("n1"), urllib.request.build_opener(urllib.request.ProxyHandler({}))

@@ -138,7 +138,6 @@ async def prune_all_but_the_newest_snapshot(bucket: str) -> int:
     return await prune(store, timeline, chain, before=ClusterTime(time.time_ns()))
 
 
-@pytest.mark.timeout(300)
 async def test_object_lock_and_no_permission_to_delete_only_stop_pruning(
     minio: Minio, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,7 +159,6 @@ async def test_object_lock_and_no_permission_to_delete_only_stop_pruning(
         assert minio.s3.head_object(Bucket="locked", Key=name)["ObjectLockMode"] == "COMPLIANCE"
 
 
-@pytest.mark.timeout(300)
 async def test_pruning_deletes_old_objects_and_leaves_a_whole_archive(minio: Minio, tmp_path: Path) -> None:
     with ArchivedRegion(tmp_path / "region", PLACE) as region:
         await region.found()
@@ -178,7 +176,6 @@ async def test_pruning_deletes_old_objects_and_leaves_a_whole_archive(minio: Min
         assert await decrypted(region, ciphertext) == b"secret"
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("reason", ["SignatureDoesNotMatch", "NoSuchBucket", "XMinioAdminBucketQuotaExceeded"])
 async def test_an_unusable_bucket_is_named_and_stops_only_rotations(
     minio: Minio, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str

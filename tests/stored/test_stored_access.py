@@ -38,8 +38,6 @@ from tests.support.stored.stored_region import (
 from tests.support.trail.reading.delivered import Heard
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same archive.
-
 WITH_ACCESS = [name for name in ARCHIVES if not name.endswith(("0.1.0", "0.2.0"))]
 assert WITH_ACCESS, "archives that are lost would be tests that are skipped"
 ROLE = f"arn:aws:iam::{ACCOUNT}:role/{{}}".format

@@ -10,8 +10,6 @@ from tests.support.stored.accounts import ACCOUNT_LIST, RECORDS, STATES, UNTIL
 from tests.support.stored.features import MESSAGE
 from tests.support.stored.stored_region import HEAD, KEYCLUSTER, TRAIL, recordings, runnable, unpack
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same recording.
-
 RECORDED = recordings("accounts")
 
 

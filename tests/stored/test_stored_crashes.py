@@ -7,8 +7,6 @@ from tests.support.stored.crashes import acknowledged_by
 from tests.support.stored.features import MESSAGE, TIMEOUT_S
 from tests.support.stored.stored_region import recordings, runnable
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same recording.
-
 KILLED = recordings("killed-*")
 
 

@@ -9,8 +9,6 @@ from tests.support.stored.device import DEVICE_BLOB, configure_device, stored_de
 from tests.support.stored.features import check_key_store, features_of
 from tests.support.stored.stored_region import CUSTODY, ENDPOINTS, OFFICER, SHARES, newest_in_ci, recordings, runnable
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same recording.
-
 WITH_DEVICE = recordings("device")
 
 

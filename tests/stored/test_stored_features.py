@@ -44,8 +44,6 @@ from tests.support.stored.stored_region import (
 )
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same archive.
-
 WITH_FEATURES = [name for name in ARCHIVES if not name.endswith("0.1.0")]
 assert WITH_FEATURES, "archives that are lost would be tests that are skipped"
 

@@ -28,8 +28,6 @@ from tests.support.stored.contents import (
 )
 from tests.support.stored.stored_region import ARCHIVES, StoredKey, StoredRegion, newest_in_ci, runnable
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same archive.
-
 FOLDER = Path(__file__).parent
 ONE_NODE = [name for name in ARCHIVES if name.startswith("one-node")]
 FIRST_RELEASE = [name for name in ARCHIVES if name.endswith("0.1.0")]

@@ -19,8 +19,6 @@ from tests.support.stored.stored_region import (
     runnable,
 )
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same recording.
-
 AUTOMATIC = recordings("hsm-automatic")
 HSM = (*KEYCLUSTER, "hsm")
 

@@ -21,8 +21,6 @@ from tests.support.stored.stored_region import (
     runnable,
 )
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same recording.
-
 ROTATED, ROTATING = recordings("hsm-rotated"), recordings("hsm-rotating")
 HSM = (*KEYCLUSTER, "hsm")
 

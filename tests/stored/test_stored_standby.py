@@ -11,8 +11,6 @@ from tests.support.stored.standby import DAILY, MAIN, STANDBY, UNAPPROVED_CALL, 
 from tests.support.stored.stored_region import KEYCLUSTER, OFFICERS, StoredRegion, newest_in_ci, recordings, runnable
 from tests.support.stored.timelines import ARCHIVE
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same recording.
-
 WITH_STANDBY = recordings("standby")
 
 

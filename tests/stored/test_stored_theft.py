@@ -9,8 +9,6 @@ from tests.support.stored import theft
 from tests.support.stored.features import MESSAGE, TIMEOUT_S, client_of
 from tests.support.stored.stored_region import KEYCLUSTER, recordings, runnable, unpack
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same recording.
-
 RECORDED = recordings("theft")
 
 

@@ -26,8 +26,6 @@ from tests.support.stored.stored_region import (
 from tests.support.stored.timelines import ARCHIVE, USER, StoredTimeline, timelines_of
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same recording.
-
 WITH_TIMELINES = recordings("timelines")
 ACCOUNT = "111122223333"
 

@@ -6,7 +6,7 @@ import time
 import anyio
 
 SECONDS_MAX = 110
-"""Just below pytest's timeout, which says less about the cause."""
+"""Well below pytest's timeout, which says less about the cause."""
 
 
 def wait_for(condition, *, seconds_max=SECONDS_MAX, explain=lambda: "timed out"):

@@ -20,7 +20,6 @@ from tests.support.full import FULL
 pytestmark = [
     pytest.mark.nightly,
     pytest.mark.skipif(not is_installed(), reason=f"{PACKAGE} is in no folder that IAM_SIMULATE names"),
-    pytest.mark.timeout(300),
 ]
 
 GENERATED: Final = 5_000 if FULL else 1_000

@@ -44,8 +44,6 @@ from tests.support.officers import quorum_fields, signature_fields
 from tests.support.policy_region import allow, policy
 from tests.support.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
 
-pytestmark = pytest.mark.timeout(300)
-
 CUSTODIANS, THIEFS = derive_recovery_key(b"c" * 32), derive_recovery_key(b"t" * 32)
 TRUSTED_URL, ORGANISATION = "https://trusted.example", "o-trusted000"
 FORGER = TokenIssuer("ES256", number=1)

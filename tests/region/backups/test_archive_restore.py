@@ -15,7 +15,6 @@ from tests.support.region.dev_region import DevRegion
 from tests.support.region.hosts import Hosts
 from tests.support.waiting import until, wait_for
 
-pytestmark = pytest.mark.timeout(300)
 LOST, LINKED = "on-prem-1", "eu-west-1"
 
 

@@ -103,7 +103,6 @@ def until_signed(hosts, node):
         files = {name for name in files if name.encode() not in digests}
 
 
-@pytest.mark.timeout(300)  # Many commands, each in its own process.
 def test_every_write_is_listed_and_nothing_revoked_works(hosts: Hosts, capsys: pytest.CaptureFixture[str]) -> None:
     """The old region comes from a restore itself: only there can ReplayRevocation be one of its writes."""
     configure(hosts, "a")

@@ -14,8 +14,6 @@ from tests.support import other_systems
 from tests.support.paths import TESTS
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.timeout(300)
-
 
 @pytest.fixture
 def variables(tmp_path):

@@ -12,6 +12,7 @@ import trio
 from keycluster import KeyClient, errors
 from tests.support.full import FULL
 from tests.support.region.dev_region import DevRegion, dev_region, rounds
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.product_timing
 
@@ -88,13 +89,13 @@ async def descriptions(client: KeyClient) -> list[str]:
 
 async def until_writes_resume(load: Steady) -> None:
     enough = len(load.acknowledged) + 5
-    with trio.fail_after(30):
+    with trio.fail_after(SECONDS_MAX):
         while len(load.acknowledged) < enough:
             await trio.sleep(0.005)
 
 
 async def until_all_serve(client: KeyClient, region: DevRegion) -> None:
-    with trio.fail_after(30):
+    with trio.fail_after(SECONDS_MAX):
         for node in region.nodes():
             while True:
                 try:

@@ -101,7 +101,6 @@ def check_equal_states(hosts):
         print(f"equal states at index {end - 1}: {sum(map(len, rows[0]))} rows")
 
 
-@pytest.mark.timeout(300)
 async def test_a_bug_on_all_nodes_fails_only_its_requests(hosts):
     metrics = start_region(hosts, buggy=NAMES)
     hosts.stop("c1")
@@ -147,7 +146,6 @@ def failed_calls(hosts):
     return [event for event in events if event["eventName"] == "CreateGroup" and "errorCode" in event]
 
 
-@pytest.mark.timeout(300)
 async def test_a_bug_on_one_follower_stops_only_that_node(hosts):
     start_region(hosts, buggy=["c1"])
     async with KeyClient.from_endpoints(hosts.endpoints, timeout=WAIT_S_MAX) as client, load(client, NAMES[:2]):

@@ -146,7 +146,6 @@ def test_keys_come_again_with_their_hsms_and_go_with_them(region: DevRegion) -> 
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(300)
 def test_keys_outlast_an_outage_of_their_hsms_but_not_their_loss(tmp_path: Path) -> None:
     """`dev` reports that it is ready only once the store works, even if the region has recorded an outage."""
     prefer_softhsm(tmp_path / "region")

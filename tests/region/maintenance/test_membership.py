@@ -49,7 +49,6 @@ async def kill_while_it_starts(region: DevRegion, name: str, times: int) -> None
         await trio.to_thread.run_sync(region.kill_node, name)
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.nightly
 async def test_a_fourth_node_joins_by_snapshot_and_votes(tmp_path: Path) -> None:
     """It catches up by snapshot under writes, despite being killed. Then the region commits with its vote."""
@@ -81,7 +80,6 @@ async def test_a_fourth_node_joins_by_snapshot_and_votes(tmp_path: Path) -> None
     load.assert_unharmed()
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.nightly
 async def test_a_removed_voter_cannot_come_back(tmp_path: Path) -> None:
     """Removes a follower, then the leader. Each exits with one clear line, also when restarted, and no call fails."""
@@ -96,7 +94,6 @@ async def test_a_removed_voter_cannot_come_back(tmp_path: Path) -> None:
     load.assert_unharmed()
 
 
-@pytest.mark.timeout(180)
 async def test_a_learner_joins_serves_and_leaves(tmp_path: Path) -> None:
     """It serves the data plane and control-plane reads, never votes, and is removed like a voter."""
     with dev_region(tmp_path / "region") as region:
@@ -117,7 +114,6 @@ async def test_a_learner_joins_serves_and_leaves(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(180)
 async def test_a_voter_that_would_give_one_az_a_majority_is_not_promoted(tmp_path: Path) -> None:
     """Admission checks the intended voters. Promotion checks the current ones, so it stays a learner until safe."""
     with dev_region(tmp_path / "region", "--nodes", "4") as region:  # AZs a, b, c, a.

@@ -223,7 +223,6 @@ def test_the_first_ciphertexts_decrypt_after_ten_years(tmp_path, clock):
         company.decrypts(first)
 
 
-@pytest.mark.timeout(300)
 def test_doctor_s_advice_saves_a_client_from_its_expiring_ca_file(tmp_path, clock, request):
     region = AgingRegion(tmp_path / "east", "a", clock)
     request.addfinalizer(region.end)

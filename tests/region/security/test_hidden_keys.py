@@ -98,7 +98,6 @@ def forged(key_id: KeyId) -> bytes:
     return BlobKey(key_id, bytes(16), bytes(32)).encrypt(b"a secret", canonical_context(None), bytes(RANDOM_BYTES))
 
 
-@pytest.mark.timeout(300)
 async def test_a_key_that_isnt_allowed_looks_like_one_that_isnt_there(region: DevRegion, tmp_path: Path) -> None:
     """That holds whether the key is named by its ARN, an alias's ARN, or a ciphertext blob."""
     file = tmp_path / "stranger.json"

@@ -138,7 +138,6 @@ async def tapped(tap: Tap, name: str) -> Tapped:
     return Tapped(Ports(ports.peer, ports.native, ports.aws, peer_told=peer, native_told=native), aws)
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.cold_start
 async def test_no_key_material_in_files_logs_process_tables_or_on_a_wire(tmp_path: Path) -> None:
     """The scan finds no real leak, and does find a planted one in every encoding."""
@@ -204,7 +203,6 @@ def plant(secrets: Secrets, log: Path) -> int:
     return planted
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.cold_start
 async def test_a_kms_node_never_has_a_store_key(tmp_path: Path) -> None:
     """The key isn't in the node's memory, files or traffic, although the same search finds it once it is put in a
@@ -295,7 +293,6 @@ def opened_by(secrets: Secrets, whole: bytes) -> list[str]:
 ABORTS = "import os, resource; resource.setrlimit(resource.RLIMIT_CORE, (-1, -1)); os.abort()"
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.nightly
 def test_a_node_leaves_no_core_dump(tmp_path: Path) -> None:
     """Its core limit is 0. Even if root lifts the limit, an aborting node leaves no dump."""

@@ -51,16 +51,18 @@ def only_at(region: Hosts, file: Path, node: str) -> Path:
     return target
 
 
-async def connections(file: Path, stack: AsyncExitStack) -> int:
-    """Opens native connections until the node rejects one. Returns the number accepted."""
+async def assert_connections(file: Path, stack: AsyncExitStack, expected: int) -> None:
+    """Opens native connections until the node rejects one, and checks the number accepted."""
     for count in range(CONNECTIONS_MAX):
-        client = KeyClient.from_endpoints(file, timeout=1)
+        # A rejected client retries until its timeout. With a short one, a slow node would pass for a rejecting one.
+        client = KeyClient.from_endpoints(file, timeout=30 if count < expected else 1)
         try:
             await stack.enter_async_context(client)
-            await client.list_keys(timeout=5)
+            await client.list_keys(timeout=30 if count < expected else 5)
         except errors.KmsError, errors.KeyClientError:
-            return count
-    return CONNECTIONS_MAX
+            assert count == expected
+            return
+    pytest.fail("the node accepted every connection")
 
 
 def calls(file: Path, clients: list[object]) -> int:
@@ -94,11 +96,11 @@ async def test_a_stolen_key_is_withdrawn_at_once_and_holds_nothing_afterwards(ho
         stolen, new = only_at(hosts, stolen, node), only_at(hosts, new, node)
         clients: list[object] = []
         async with AsyncExitStack() as stack:
-            assert await connections(stolen, stack) == SHARE
+            await assert_connections(stolen, stack, SHARE)
             assert await trio.to_thread.run_sync(calls, stolen, clients) == SHARE
-            assert await connections(new, stack) == 0
+            await assert_connections(new, stack, 0)
             operator = only_at(hosts, hosts.endpoints, node)
             hosts.run("access-key", "deactivate", stolen_id, "--endpoints", str(operator))
-            assert await connections(new, stack) == SHARE
+            await assert_connections(new, stack, SHARE)
             assert await trio.to_thread.run_sync(calls, new, clients) == SHARE
-            assert await connections(stolen, stack) == 0
+            await assert_connections(stolen, stack, 0)

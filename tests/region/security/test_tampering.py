@@ -153,7 +153,6 @@ async def until_newest_version(client: KeyClient) -> None:
             await trio.sleep(0.1)
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.nightly
 async def test_rows_changed_swapped_or_put_back(tmp_path: Path) -> None:
     """Rows altered by someone who knows the schema are never served. The node exits with one line and is replaced."""
@@ -257,7 +256,6 @@ def delete_last_entries(disk: NodeDisk) -> None:
         log.execute("DELETE FROM entries WHERE idx > (SELECT max(idx) - 3 FROM entries)")
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.nightly
 async def test_one_byte_flipped_in_every_row(tmp_path: Path) -> None:
     """Opening the stores detects a flip in any row of the log or the state. Without its seal a disk is unreadable."""

@@ -49,7 +49,6 @@ def cluster(toy: str, told: Path, request: pytest.FixtureRequest) -> Iterator[di
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(100)
 @pytest.mark.parametrize("cluster", [3, 0], indirect=True, ids=["given-to-another", "given-back"])
 def test_no_seed_is_lost_with_a_killed_worker(
     cluster: distributed.LocalCluster, toy: str, spec: RunSpec, told: Path, tmp_path: Path

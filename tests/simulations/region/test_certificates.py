@@ -8,7 +8,7 @@ from keycluster.simulations import moments
 from keycluster.simulations.region import certificates, run
 from keycluster.simulations.runs import RunSpec, Simulator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)

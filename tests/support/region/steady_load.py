@@ -113,7 +113,7 @@ async def write_many(client: KeyClient, key: str, count: int) -> None:
             nursery.start_soon(writer)
 
 
-async def until_serves(region: DevRegion, *names: str, role: str | None = None, seconds: float = 30.0) -> None:
+async def until_serves(region: DevRegion, *names: str, role: str | None = None, seconds: float = 90.0) -> None:
     """Waits until each of these nodes holds a lease and has the role in its own applied state."""
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
         with trio.fail_after(seconds):

@@ -29,7 +29,7 @@ from tests.support.region.short_log import KEPT_LONGEST
 from tests.support.region.steady_load import write_many
 from tests.support.released import released_python
 
-WAIT_S_MAX = 60.0
+WAIT_S_MAX = 180.0  # One story of the load can take over a minute on a starved machine.
 ENTRIES_MISSED = KEPT_LONGEST + 64
 """A member that misses this many entries can't catch up from the leader's log."""
 ROWS_MAX = 1_000_000

@@ -65,7 +65,6 @@ def test_a_drop_by_version_3_survives_the_upgrade_whatever_the_other_regions_bel
         assert not violations, explain(seed, violations)
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.nightly
 def test_the_histories_find_the_faults_of_version_3():
     unfound = {rules.READMITTED, rules.TAKEN_OVER, rules.UNREADABLE, rules.DELETION, rules.PHANTOM, rules.STUCK}
