@@ -84,6 +84,7 @@ from keycluster.client.credentials import Credentials
 from keycluster.client.endpoints import read_endpoints
 from keycluster.node.hsm.config import load_hsm_config
 from keycluster.node.kms.config import load_config
+from tests.support import timing
 from tests.support.paths import TESTS
 from tests.support.processes import ServerProcess, start_node
 from tests.support.waiting import wait_for
@@ -239,6 +240,9 @@ def runnable(archive: Path, folder: Path) -> Iterator[StoredRegion]:
         wait_for(lambda: _binds(lock, f"\0keycluster-test-{archive.name}"), seconds_max=TURN_S_MAX)
         region = unpack(archive, folder)
         region.set_clock(time.time())
+        for config in folder.glob(f"**/{CONFIG}"):
+            if "[timing]" not in (text := config.read_text()):  # `setup` writes the table.
+                config.write_text(f"{text}\n{timing.table()}")
         try:
             yield region
         finally:
