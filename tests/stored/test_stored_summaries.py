@@ -16,9 +16,9 @@ def test_summaries_verify_and_give_the_releases_bill(name, tmp_path):
     then = json.loads((tmp_path / BILL).read_text())
     assert any(row["operation"] == "Encrypt" for row in then["calls"])
     usage = (*KEYCLUSTER, "audit", "usage", TRAIL, "--account", then["account"], "--month", then["month"], "--json")
-    # The changelog's step for a complete store that no node of 0.8.0 has delivered to.
-    [own] = (tmp_path / TRAIL).glob(f"AWSLogs/{then['account']}/CloudTrail/*")
-    (tmp_path / TRAIL / REGION_MARKS / own.name).mkdir(parents=True)
+    if name in ("summaries-0.6.0", "summaries-0.7.0"):  # The changelog's step for a store from before 0.8.0.
+        [own] = (tmp_path / TRAIL).glob(f"AWSLogs/{then['account']}/CloudTrail/*")
+        (tmp_path / TRAIL / REGION_MARKS / own.name).mkdir(parents=True)
     for options in ((), ("--no-summaries",)):
         now = json.loads(region.run(*usage, *options))
         assert now["calls"] == then["calls"]
