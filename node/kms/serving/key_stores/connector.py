@@ -33,7 +33,16 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.cluster.wire.hsm import KMS_USER, ChangePassword, HsmCode, HsmRefusal, LogIn, Session, Spread
+from keycluster.cluster.wire.hsm import (
+    KMS_USER,
+    ChangePassword,
+    HsmCode,
+    HsmRefusal,
+    LogIn,
+    Session,
+    Spread,
+    check_link_version,
+)
 from keycluster.host.dialling.resolver import excluding_lookups
 from keycluster.node.common.hsm_protocol.link_client import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.kms.serving.key_stores.access import NoAccess, StoreAccess, open_access
@@ -289,6 +298,7 @@ async def _log_in(
             raise
         if session.cluster_id != access.cluster_id:
             raise ConnectFailed(ConnectionErrorCode.CLUSTER_NOT_FOUND, f"the HSM belongs to {session.cluster_id}")
+        check_link_version(session.member, session.version)  # Otherwise the store would connect, but serve nothing.
         return
 
 
@@ -296,5 +306,5 @@ def _raise_if_final(refusal: HsmRefusal) -> None:
     """Raises `ConnectFailed` unless the request may succeed on another HSM."""
     if refusal.code in LOGIN_ERRORS:
         raise ConnectFailed(LOGIN_ERRORS[refusal.code], str(refusal)) from None
-    if not refusal.retryable:
+    if not refusal.retryable and refusal.code is not HsmCode.NOT_ENABLED:  # Another HSM may have been upgraded.
         raise ConnectFailed(ConnectionErrorCode.INTERNAL_ERROR, f"{refusal.code}: {refusal}") from None

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from keycluster.cluster.schema.key_stores.records import key_store_row
 from keycluster.cluster.schema.records import Table, encode_record
 from keycluster.cluster.wire import operations as wire
-from keycluster.cluster.wire.hsm import KMS_USER, HsmCode, HsmRefusal, Spread
+from keycluster.cluster.wire.hsm import KMS_USER, OLDEST_LINK_VERSION, HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_officer import DeleteUser
+from keycluster.node.hsm import commands
 from tests.support.node.kms.serving.key_stores.tenant_region import TenantRegion, tenant_region
 
 pytestmark = pytest.mark.virtual_time
@@ -89,6 +90,14 @@ async def test_connecting_fails_with_the_code_of_its_cause(code: str | None, tmp
     async with tenant_region(tmp_path) as region:
         store = await CAUSES[code](region)
         assert await region.connect(store) == (("CONNECTED", None) if code is None else ("FAILED", code))
+
+
+@pytest.mark.slow
+async def test_connecting_fails_without_an_hsm_of_the_previous_release_or_later(tmp_path: Path, monkeypatch) -> None:
+    async with tenant_region(tmp_path) as region:
+        store = region.create_store()
+        monkeypatch.setattr(commands, "HSM_LINK_VERSION", OLDEST_LINK_VERSION - 1)
+        assert await region.connect(store) == ("FAILED", "INSUFFICIENT_CLOUDHSM_HSMS")
 
 
 @pytest.mark.slow
