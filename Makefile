@@ -14,7 +14,7 @@ CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' |
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo help package release sim lint api lock clean
-.PHONY: test test-slow test-all test-integrations test-nightly test-full
+.PHONY: test test-gate test-slow test-all test-integrations test-nightly test-full
 .PHONY: search search-tier test-planted
 
 demo: $(INSTALLED) ## run the demonstration on a local region
@@ -34,13 +34,16 @@ WORKERS ?= 4
 test: $(INSTALLED) ## run the quick tests
 	$(PYTEST) --numprocesses 2 --tier quick
 
-test-slow: $(INSTALLED) ## run the slow tests
+test-gate: test-programs ## run the slow tests that tests/gate.toml lists
+	$(PYTEST) --numprocesses $(WORKERS) --tier gate
+
+test-slow: test-programs ## run the other slow tests
 	$(PYTEST) --numprocesses $(WORKERS) --tier slow
 
-test-all: $(INSTALLED) ## run the quick and the slow tests
-	$(PYTEST) --numprocesses $(WORKERS) --tier quick --tier slow
+test-all: test-programs ## run the quick tests and all slow ones
+	$(PYTEST) --numprocesses $(WORKERS) --tier quick --tier gate --tier slow
 
-# Runs third-party programs against real regions, as the docs describe. See "Integrations" in tests/README.md.
+# Runs third-party programs against real regions, as the docs describe. See tests/integrations/README.md.
 test-integrations: $(INSTALLED) programs ## test third-party programs against real regions
 	$(PYTEST) --numprocesses 2 tests/integrations
 

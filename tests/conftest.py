@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 pytest.register_assert_rewrite("tests.support")
-pytest_plugins = ["tests.support.seeding", "tests.support.tiers"]
+pytest_plugins = ["tests.support.seeding", "tests.support.tiers", "tests.support.results"]
 
 LONG = [
     Path(__file__).with_name(name)
@@ -65,7 +65,7 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     from tests.support import fork_server, full, tiers, timing
 
-    is_slow = tiers.tier_of(item) is tiers.Tier.SLOW
+    is_slow = tiers.tier_of(item) in (tiers.Tier.GATE, tiers.Tier.SLOW)
     fork_server.use(is_slow and not full.FULL and not item.get_closest_marker("cold_start"))
     # The file decides, because its tests share regions.
     timing.is_long = not full.FULL and not item.getparent(pytest.Module).get_closest_marker("product_timing")

@@ -31,7 +31,10 @@ def patches() -> Iterator[tuple[Path, str]]:
 
 
 def manual() -> Iterator[tuple[Path, str]]:
-    for path in (*sorted(ROOT.glob("*.md")), ROOT / "tests/README.md", *sorted((ROOT / "docs").rglob("*.md"))):
+    readmes = [
+        ROOT / name / "README.md" for name in ("tests", "tests/integrations", "simulations/benchmarks/measurements")
+    ]
+    for path in (*sorted(ROOT.glob("*.md")), *readmes, *sorted((ROOT / "docs").rglob("*.md"))):
         yield path, path.read_text()
 
 

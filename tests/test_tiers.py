@@ -7,15 +7,14 @@ import ast
 import os
 import re
 import shlex
-import shutil
 import subprocess
-import sys
 from argparse import ArgumentTypeError
 
 import pytest
 
 from keycluster.simulations.shards import Shard
 from tests.support.paths import TESTS
+from tests.support.pytest_project import Project
 from tests.support.tiers import Tier
 
 ROOT = TESTS.parent
@@ -70,35 +69,6 @@ def test_examples(numbers):
     with open("examples", "a") as file:
         print(numbers, random.random(), set("abcdefgh"), file=file)
 """
-
-
-class Project:
-    """A checkout with the project's pytest settings, and only the tests that are added to it."""
-
-    def __init__(self, root):
-        self.root = root
-        (root / "tests").mkdir()
-        for name in ("pyproject.toml", "tests/conftest.py"):
-            shutil.copy(ROOT / name, root / name)
-        (root / "tests/support").symlink_to(TESTS / "support")
-
-    def add(self, name, source):
-        (self.root / name).parent.mkdir(exist_ok=True)
-        (self.root / name).write_text(source)
-
-    def pytest(self, *options, status=0):
-        command = [sys.executable, "-m", "pytest", "-rA", *options]
-        done = subprocess.run(
-            command, cwd=self.root, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True, check=False
-        )
-        assert done.returncode == status, done.stdout + done.stderr
-        return done.stdout
-
-    def passed(self, *options):
-        return set(re.findall(r"^PASSED \S+::test_(\S+)", self.pytest(*options), re.MULTILINE))
-
-    def failed(self, *options):
-        return set(re.findall(r"^(?:FAILED|ERROR) \S+test_(\w+)", self.pytest(*options, status=1), re.MULTILINE))
 
 
 @pytest.fixture

@@ -1,4 +1,5 @@
-# Runs the tests that take too long for every change. Another job searches with fresh seeds and for planted bugs.
+# Runs the slow and the nightly tests, which take too long for every change.
+# A third job searches with fresh seeds and for planted bugs.
 name: Nightly
 
 on:
@@ -16,6 +17,22 @@ env:
   AWS_EC2_METADATA_DISABLED: "true"
 
 jobs:
+  slow:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # Some tests run earlier releases, which they take from the history.
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+          cache: pip
+          cache-dependency-path: requirements.lock
+      - uses: ./.github/actions/gcc
+      - run: make test-slow TEST_OPTIONS=--no-skips
+
   nightly:
     runs-on: ubuntu-24.04
     timeout-minutes: 240

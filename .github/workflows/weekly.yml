@@ -38,10 +38,10 @@ jobs:
         with:
           fetch-depth: 0 # Some tests run earlier releases, which they take from the history.
           persist-credentials: false
-      - name: Install the Debian packages that tests/README.md lists
+      - name: Install the Debian packages that tests/integrations/README.md lists
         run: |
           git config --system --add safe.directory "$GITHUB_WORKSPACE" # The runner's user owns it.
-          grep '^apt-get install ' tests/README.md | cut -d ' ' -f 3- | xargs apt-get install --yes
+          grep '^apt-get install ' tests/integrations/README.md | cut -d ' ' -f 3- | xargs apt-get install --yes
       - name: Build pkcs11test
         run: |
           git clone https://github.com/google/pkcs11test /opt/pkcs11test

@@ -17,7 +17,7 @@ def program(name: str) -> str:
     """Returns the program's path, preferring the pinned version to the system's. Fails the test if there is none."""
     path = shutil.which(name, path=os.pathsep.join([str(INSTALLED), os.environ["PATH"], "/usr/sbin"]))
     if path is None:
-        pytest.fail(f"{name} isn't installed: see 'Integrations' in tests/README.md", pytrace=False)
+        pytest.fail(f"{name} isn't installed: see tests/integrations/README.md", pytrace=False)
     return path
 
 

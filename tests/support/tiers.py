@@ -1,15 +1,17 @@
 """A pytest plugin that assigns each test to a tier, which says when it runs, and selects tiers and shards.
 
-Markers and directories put every test in exactly one tier. The only way out of it is a skip, so `--no-skips` turns a
-skip into a failure. "Tiers" in tests/README.md describes the markers.
+Markers, directories and tests/gate.toml put every test in exactly one tier. The only way out of it is a skip, so
+`--no-skips` turns a skip into a failure. "Tiers" in tests/README.md describes the markers.
 """
 
 from enum import StrEnum
+from pathlib import Path
 
 import pytest
 from hypothesis import is_hypothesis_test
 
 from keycluster.simulations.shards import Shard
+from tests.support.gate import read_gate
 
 END_TO_END = ("region", "stored", "examples", "runbook")
 """Tests in these directories are slow unless a marker says otherwise."""
@@ -17,6 +19,7 @@ END_TO_END = ("region", "stored", "examples", "runbook")
 
 class Tier(StrEnum):
     QUICK = "quick"
+    GATE = "gate"
     SLOW = "slow"
     NIGHTLY = "nightly"
     SEARCH = "search"
@@ -38,7 +41,7 @@ def tier_of(item: pytest.Item) -> Tier:
     if "nightly" in markers:
         return Tier.NIGHTLY
     if "slow" in markers or (directory in END_TO_END and "smoke" not in markers):
-        return Tier.SLOW
+        return Tier.GATE if read_gate(item.config.rootpath).entry_of(item.nodeid) else Tier.SLOW
     return Tier.QUICK
 
 
@@ -49,6 +52,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--no-skips", action="store_true", help="fail a test that is skipped, as for a missing program")
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Each worker imports all test files that it collects, which would take a tenth of the gate's time."""
+    if config.option.tier == [Tier.GATE] and collection_path.match("test_*.py"):
+        return None if collection_path in read_gate(config.rootpath).file_seconds else True
+    return None
+
+
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     # A shard has whole files, because the tests of a file share regions, and some build on each other.
     files = sorted({item.path for item in items})
@@ -57,6 +68,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         (selected if item.path in chosen_files and _is_in_chosen_tiers(item) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
+    if config.option.tier == [Tier.GATE]:  # A long file that started last would run alone.
+        selected.sort(key=lambda item: -read_gate(config.rootpath).file_seconds[item.path])
     items[:] = selected
 
 

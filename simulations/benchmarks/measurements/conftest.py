@@ -1,6 +1,6 @@
 """Measurements that pytest runs from a checkout, on the helpers in `tests/support/`. They aren't installed.
 
-Each is skipped unless its environment variable is set; `tests/README.md` has the commands.
+Each is skipped unless its environment variable is set; `README.md` has the commands.
 """
 
 import os

@@ -45,14 +45,14 @@ def scripts(heading):
 def client_library(version):
     path = P11_KITS[version] / "pkcs11/p11-kit-client.so"
     if not path.exists():
-        pytest.fail(f"{path} isn't installed: see 'Integrations' in tests/README.md", pytrace=False)
+        pytest.fail(f"{path} isn't installed: see tests/integrations/README.md", pytrace=False)
     return str(path)
 
 
 def python_pkcs11():
     path = PYTHON_PKCS11 / "bin/python"
     if not path.exists():
-        pytest.fail(f"{path} isn't installed: see 'Integrations' in tests/README.md", pytrace=False)
+        pytest.fail(f"{path} isn't installed: see tests/integrations/README.md", pytrace=False)
     return path
 
 
