@@ -70,7 +70,7 @@ def test_the_wheel_holds_keycluster_alone(built: Path) -> None:
         for path in folder.rglob("*.py")
         if path.parent.name != "measurements"  # They run only from a checkout.
     }
-    top_level = "__init__", "__main__", "errors", "hsm", "testing"
+    top_level = "__init__", "__main__", "child", "errors", "hsm", "testing"
     assert modules == expected | {f"keycluster/{name}.py" for name in top_level}
     assert {"keycluster/py.typed", *(f"keycluster/templates/{name}" for name in TEMPLATES)} <= set(names)
     assert not any(name.endswith(".so") for name in names)
