@@ -12,6 +12,7 @@ from tests.support.console.site import console_site
 from tests.support.officers import quorum_of, signatures
 from tests.support.policy_region import deny, policy
 from tests.support.region.dev_region import dev_region
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -38,6 +39,8 @@ def test_an_account_is_created_suspended_closed_and_resumed(site):
     customer = site.client(Credentials(key_id, secret))
     arn = customer.create_key().key_metadata.arn
     customer.create_grant(key_id=arn, grantee_principal=f"arn:aws:iam::{site.operator.id}:root", operations=["Decrypt"])
+    # A new region counts its keys only from its first maintenance on. A count that changes would void the review.
+    wait_for(lambda: site.operator.client.describe_account(account="acme").keys == 1)
 
     view = view.follow("Done").follow("Suspend").confirm()
     assert "State Suspended" in view.text
