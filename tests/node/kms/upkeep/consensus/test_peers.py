@@ -357,7 +357,12 @@ async def test_a_broken_invariant_is_no_matter_of_one_stream(parties: Parties) -
 
 
 @pytest.mark.parametrize(
-    "opening", [hello("n1", region="eu-west-1"), hello("n1", versions=Versions(9, 9)), b"\x00\x00\x00\x01\xc1"]
+    "opening",
+    [
+        hello("n1", region="eu-west-1"),
+        hello("n1", versions=Versions(KNOWN.newest + 1, KNOWN.newest + 1)),
+        b"\x00\x00\x00\x01\xc1",
+    ],
 )
 async def test_a_hello_that_does_not_fit_is_not_answered(parties: Parties, opening: bytes) -> None:
     """Another region, another protocol, no hello at all."""
