@@ -1,6 +1,6 @@
 """Discards the part of a request's body that a page didn't read, before the response is sent.
 
-Hypercorn handles an early response badly. If its queue for the body is full, the connection hangs for ever. Otherwise
+Hypercorn handles an early response badly. If its queue for the body is full, the connection hangs forever. Otherwise
 it reads the rest of the body without a deadline, even after a response with `Connection: close`.
 """
 
